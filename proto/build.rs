@@ -40,7 +40,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build_transport(false)
         .service_generator();
     let mut config = Config::new();
-    config.btree_map(["."]).service_generator(Box::new(Served(services)));
+    config
+        .btree_map(["."])
+        .service_generator(Box::new(RouteGenerator(services)));
     config.compile_fds(descriptors)?;
     Ok(())
 }
@@ -48,9 +50,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Adds a function `add_NAME` to what tonic writes for a service. It takes any implementation as a trait object, whose
 /// streams are boxed. So tonic's generic code for every method is compiled once, in this crate, and not again whenever
 /// the implementation changes.
-struct Served(Box<dyn ServiceGenerator>);
+struct RouteGenerator(Box<dyn ServiceGenerator>);
 
-impl ServiceGenerator for Served {
+impl ServiceGenerator for RouteGenerator {
     fn generate(&mut self, service: Service, code: &mut String) {
         self.0.generate(service.clone(), code);
         let name = &service.name;

@@ -91,7 +91,7 @@ node_of() {
 
 # VOTERS: if more vote than run VMs.
 votes() { [[ $(call "$1" ClusterService/Status 2>/dev/null | grep -cE '"role": "(leader|voter)"') == "${VOTERS:-${#NODES[@]}}" ]]; }
-is_whole() { [[ $(call "$1" ClusterService/Status 2>/dev/null | field hostsAlive) == "${#NODES[@]}" ]] && votes "$1"; }
+is_whole() { [[ $(call "$1" ClusterService/Status 2>/dev/null | field hostsOnline) == "${#NODES[@]}" ]] && votes "$1"; }
 until_whole() { until_true "all hosts are alive, and vote" 60 is_whole "$1"; }
 
 # leased_on NODE NAME: creates a VM that may be started elsewhere, on the host of that server, and prints its id. The

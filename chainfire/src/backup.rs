@@ -19,7 +19,7 @@ pub enum BackupError {
 
 /// A summary of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Summary {
+pub struct BackupSummary {
     pub bytes: u64,
     pub keys: u64,
     pub revision: u64,
@@ -32,11 +32,11 @@ pub struct Summary {
 }
 
 /// Reads a whole backup and verifies it.
-pub fn verify(path: &Path) -> Result<Summary, BackupError> {
+pub fn verify(path: &Path) -> Result<BackupSummary, BackupError> {
     let file = SnapshotFile::open_checked(path)?;
     let meta = file.meta;
     let at = meta.applied.unwrap_or_default();
-    Ok(Summary {
+    Ok(BackupSummary {
         bytes: file.bytes,
         keys: meta.keys,
         revision: meta.revision,
@@ -50,7 +50,7 @@ pub fn verify(path: &Path) -> Result<Summary, BackupError> {
 
 /// Creates the single member of a NEW cluster in an empty directory, from a backup. Revisions continue from those of
 /// the backup. The cluster id is new, so that members of the old and the new cluster never mix.
-pub fn restore(path: &Path, directory: &Path, name: &str, advertise: &str) -> Result<Summary, BackupError> {
+pub fn restore(path: &Path, directory: &Path, name: &str, advertise: &str) -> Result<BackupSummary, BackupError> {
     let summary = verify(path)?;
     let occupied = std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some());
     if occupied {

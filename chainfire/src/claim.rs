@@ -14,9 +14,9 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 /// How long the previous process may take to end. A sync on a busy disk takes most of this time.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The lock is polled, because a thread that blocks on it in the kernel could not be cancelled.
-const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A held lock. Dropping it releases the lock.
 #[derive(Debug)]
@@ -34,28 +34,28 @@ pub enum ClaimError {
 
 /// Locks a file, and creates it if it is missing. Blocks for up to three seconds while another process holds the lock.
 pub fn claim(path: &Path) -> Result<Claim, ClaimError> {
-    let mut told = false;
+    let mut logged = false;
     claim_with(path, || {
-        if !told {
+        if !logged {
             tracing::info!(path = %path.display(), "locked by another process, which may be exiting; waiting");
-            told = true;
+            logged = true;
         }
         #[expect(
             clippy::disallowed_methods,
             reason = "nothing but time can be waited for, and nothing runs yet"
         )]
-        std::thread::sleep(BETWEEN_LOOKS);
+        std::thread::sleep(POLL_INTERVAL);
     })
 }
 
 /// `pause` is called between two attempts.
 fn claim_with(path: &Path, mut pause: impl FnMut()) -> Result<Claim, ClaimError> {
     let lock = File::options().create(true).truncate(false).write(true).open(path)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(Claim { _lock: lock }),
-            Err(Errno::WOULDBLOCK) if begun.elapsed() < PATIENCE => pause(),
+            Err(Errno::WOULDBLOCK) if started.elapsed() < LOCK_TIMEOUT => pause(),
             Err(Errno::WOULDBLOCK) => return Err(ClaimError::Held),
             Err(Errno::INTR) => {}
             Err(errno) => return Err(io::Error::from(errno).into()),
@@ -72,9 +72,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("LOCK");
         let first = claim(&path).unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         assert!(matches!(claim(&path), Err(ClaimError::Held)));
-        assert!(begun.elapsed() >= PATIENCE);
+        assert!(started.elapsed() >= LOCK_TIMEOUT);
         drop(first);
         claim(&path).unwrap();
     }

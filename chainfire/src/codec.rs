@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::{CommittedLeaderId, EntryPayload};
 
 use crate::proto;
-use crate::types::{Commands, Entry, LogId, MemberId, Membership, Peer, StoredMembership, Vote};
+use crate::types::{EncodedCommands, Entry, LogId, MemberId, Membership, Peer, StoredMembership, Vote};
 
 /// Why a message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -18,7 +18,7 @@ pub enum CodecError {
     #[error("invalid membership: empty voter set")]
     EmptyVoterSet,
     #[error("invalid membership: duplicate member {id}")]
-    TwiceNamed { id: MemberId },
+    DuplicateMember { id: MemberId },
     #[error("invalid membership: voter {id} has no address")]
     UnknownVoter { id: MemberId },
     #[error("invalid message: {0}")]
@@ -89,7 +89,7 @@ impl TryFrom<proto::Membership> for Membership {
         let mut peers = BTreeMap::new();
         for proto::Peer { id, name, address } in membership.peers {
             if peers.insert(id, Peer { name, address }).is_some() {
-                return Err(CodecError::TwiceNamed { id });
+                return Err(CodecError::DuplicateMember { id });
             }
         }
         let mut sets = Vec::with_capacity(membership.voters.len());
@@ -100,7 +100,7 @@ impl TryFrom<proto::Membership> for Membership {
                     return Err(CodecError::UnknownVoter { id });
                 }
                 if !set.insert(id) {
-                    return Err(CodecError::TwiceNamed { id });
+                    return Err(CodecError::DuplicateMember { id });
                 }
             }
             if set.is_empty() {
@@ -140,7 +140,7 @@ impl From<&Entry> for proto::Entry {
     fn from(entry: &Entry) -> Self {
         let payload = match &entry.payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(Commands(bytes)) => Some(proto::entry::Payload::Commands(bytes.clone())),
+            EntryPayload::Normal(EncodedCommands(bytes)) => Some(proto::entry::Payload::Commands(bytes.clone())),
             EntryPayload::Membership(membership) => Some(proto::entry::Payload::Membership(membership.into())),
         };
         Self {
@@ -160,7 +160,7 @@ impl TryFrom<proto::Entry> for Entry {
         })?;
         let payload = match entry.payload {
             None => EntryPayload::Blank,
-            Some(proto::entry::Payload::Commands(bytes)) => EntryPayload::Normal(Commands(bytes)),
+            Some(proto::entry::Payload::Commands(bytes)) => EntryPayload::Normal(EncodedCommands(bytes)),
             Some(proto::entry::Payload::Membership(membership)) => EntryPayload::Membership(membership.try_into()?),
         };
         Ok(Entry {
@@ -212,8 +212,14 @@ mod tests {
             refused(membership(&[&[1, 2]], &[1])),
             CodecError::UnknownVoter { id: 2 }
         );
-        assert_eq!(refused(membership(&[&[1, 1]], &[1])), CodecError::TwiceNamed { id: 1 });
-        assert_eq!(refused(membership(&[&[1]], &[1, 1])), CodecError::TwiceNamed { id: 1 });
+        assert_eq!(
+            refused(membership(&[&[1, 1]], &[1])),
+            CodecError::DuplicateMember { id: 1 }
+        );
+        assert_eq!(
+            refused(membership(&[&[1]], &[1, 1])),
+            CodecError::DuplicateMember { id: 1 }
+        );
         assert_eq!(refused(membership(&[&[]], &[1])), CodecError::EmptyVoterSet);
     }
 
@@ -237,8 +243,8 @@ mod tests {
         let log_id = LogId::new(CommittedLeaderId::new(7, 3), 41);
         let payloads = [
             EntryPayload::Blank,
-            EntryPayload::Normal(Commands(Bytes::new())),
-            EntryPayload::Normal(Commands(Bytes::from_static(b"batch"))),
+            EntryPayload::Normal(EncodedCommands(Bytes::new())),
+            EntryPayload::Normal(EncodedCommands(Bytes::from_static(b"batch"))),
             EntryPayload::Membership(membership(&[&[1]], &[1, 2]).try_into().unwrap()),
         ];
         for payload in payloads {

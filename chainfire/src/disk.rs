@@ -16,37 +16,37 @@ use crate::kv::KvError;
 use crate::reserve_file::ReserveFile;
 
 /// How often the free space is checked.
-pub const LOOK_EVERY: Duration = Duration::from_millis(250);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A log sync that takes longer is slow: hosts that get no heartbeat response for some seconds freeze their VMs.
-const SLOW_SYNC: Duration = Duration::from_secs(1);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 /// A single slow sync is harmless. The disk counts as slow if all syncs are slow for this long.
-const SLOW_FOR: Duration = Duration::from_secs(2);
+const MIN_SLOW_DURATION: Duration = Duration::from_secs(2);
 
 /// The reserve file is this many times as large as the reserve...
-const RESERVE_FILE_RESERVES: u64 = 2;
+const RESERVE_FILE_FACTOR: u64 = 2;
 /// ...but at most one part in this many of the disk. On a small disk, the reserve is smaller too.
-const LEAST_DISK_RESERVE_FILES: u64 = 8;
+const DISK_SHARE_DIVISOR: u64 = 8;
 /// A reserve file that would be smaller than the wanted size divided by this is not created: on such a small disk,
 /// writes are refused sooner instead.
-const LEAST_PART: u64 = 4;
+const MIN_SIZE_DIVISOR: u64 = 4;
 /// A disk with less free space than this counts as full.
-const FULL_BYTES: u64 = 1 << 20;
+const MIN_FREE_BYTES: u64 = 1 << 20;
 /// How long the disk must be full before the reserve file is released. VMs with disk images on this disk stop at their
 /// first failed write. If the room were released sooner, they would fill it.
-const FULL_FOR: Duration = Duration::from_millis(1500);
+const RESERVE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 /// How long to wait before the reserve file is created again after it was released or could not be created.
-const TAKE_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RESERVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The free space on the disk of a directory, as of the last check, and the speed of its syncs.
 #[derive(Debug)]
-pub struct DiskRoom {
+pub struct DiskMonitor {
     directory: PathBuf,
     reserve: u64,
-    room: Mutex<Room>,
+    space: Mutex<DiskSpace>,
     reserve_file: ReserveFile,
     /// Locked while the reserve file is created, which may take seconds.
-    shortage: Mutex<Shortage>,
+    shortage: Mutex<SpaceShortage>,
     /// A write has failed, and the reserve file has not been released since.
     write_failed: AtomicBool,
     /// When the current series of slow syncs began.
@@ -54,49 +54,49 @@ pub struct DiskRoom {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Room {
+struct DiskSpace {
     /// Including the space that the reserve file holds.
     free: u64,
     needed: u64,
 }
 
 /// Used if the free space cannot be determined, which is no reason to refuse writes.
-const UNKNOWN: Room = Room {
+const UNKNOWN: DiskSpace = DiskSpace {
     free: u64::MAX,
     needed: 0,
 };
 
 #[derive(Debug, Default)]
-struct Shortage {
+struct SpaceShortage {
     since: Option<Instant>,
     /// No reserve file is created before this time.
-    rests_until: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
-impl DiskRoom {
+impl DiskMonitor {
     pub fn new(directory: &Path, reserve: u64) -> Self {
-        let room = Self {
+        let monitor = Self {
             directory: directory.to_owned(),
             reserve,
-            room: Mutex::new(UNKNOWN),
+            space: Mutex::new(UNKNOWN),
             reserve_file: ReserveFile::new(directory),
             shortage: Mutex::default(),
             write_failed: AtomicBool::new(false),
             slow_since: Mutex::new(None),
         };
-        if let Some((free, total)) = room.measure() {
-            let held = room.reserve_file.held().unwrap_or(0);
-            room.set(free.saturating_add(held), total);
+        if let Some((free, total)) = monitor.measure() {
+            let held = monitor.reserve_file.reserved_bytes().unwrap_or(0);
+            monitor.set(free.saturating_add(held), total);
         }
-        room
+        monitor
     }
 
     /// Checks the free space, and creates or releases the reserve file. Writing that file may take long, so this must
     /// not run on a thread that others wait for.
-    pub fn look(&self) {
+    pub fn poll(&self) {
         match self.measure() {
-            Some((free, total)) => self.note_room(free, total, Instant::now()),
-            None => *self.room.lock() = UNKNOWN,
+            Some((free, total)) => self.record_space(free, total, Instant::now()),
+            None => *self.space.lock() = UNKNOWN,
         }
     }
 
@@ -109,51 +109,51 @@ impl DiskRoom {
     fn set(&self, free: u64, total: u64) {
         let needed = match self.reserve_file_size(total) {
             0 => self.reserve,
-            size => size / RESERVE_FILE_RESERVES,
+            size => size / RESERVE_FILE_FACTOR,
         };
-        *self.room.lock() = Room { free, needed };
+        *self.space.lock() = DiskSpace { free, needed };
     }
 
     /// The size of the reserve file; 0 if the disk is too small for one.
     fn reserve_file_size(&self, total: u64) -> u64 {
-        let wanted = self.reserve * RESERVE_FILE_RESERVES;
-        let size = wanted.min(total / LEAST_DISK_RESERVE_FILES);
-        if size >= wanted / LEAST_PART { size } else { 0 }
+        let desired = self.reserve * RESERVE_FILE_FACTOR;
+        let size = desired.min(total / DISK_SHARE_DIVISOR);
+        if size >= desired / MIN_SIZE_DIVISOR { size } else { 0 }
     }
 
-    fn note_room(&self, free: u64, total: u64, now: Instant) {
+    fn record_space(&self, free: u64, total: u64, now: Instant) {
         let mut shortage = self.shortage.lock();
-        let held = self.reserve_file.held();
+        let held = self.reserve_file.reserved_bytes();
         if held.is_none() {
             self.write_failed.store(false, Ordering::Relaxed);
         }
-        let is_short = free < FULL_BYTES || self.write_failed.load(Ordering::Relaxed);
+        let is_short = free < MIN_FREE_BYTES || self.write_failed.load(Ordering::Relaxed);
         // The reserved space is not usable until it is released.
         let usable = if is_short { 0 } else { held.unwrap_or(0) };
         self.set(free.saturating_add(usable), total);
         shortage.since = is_short.then(|| shortage.since.unwrap_or(now));
         let is_lasting = shortage
             .since
-            .is_some_and(|since| now.duration_since(since) >= FULL_FOR);
-        let may_take = shortage.rests_until.is_none_or(|until| now >= until);
+            .is_some_and(|since| now.duration_since(since) >= RESERVE_RELEASE_DELAY);
+        let may_allocate = shortage.retry_at.is_none_or(|until| now >= until);
         let size = self.reserve_file_size(total);
         if held.is_some() && is_lasting {
-            self.give_back();
-            shortage.rests_until = Some(now + TAKE_AGAIN_AFTER);
+            self.release_reserve();
+            shortage.retry_at = Some(now + RESERVE_RETRY_DELAY);
         } else if held.is_none()
-            && may_take
+            && may_allocate
             && size > 0
             && free >= 2 * size
-            && let Err(error) = self.reserve_file.take(size)
+            && let Err(error) = self.reserve_file.allocate(size)
         {
             tracing::warn!(directory = %self.directory.display(), %error, "failed to reserve disk space for the store");
-            shortage.rests_until = Some(now + TAKE_AGAIN_AFTER);
+            shortage.retry_at = Some(now + RESERVE_RETRY_DELAY);
         }
     }
 
-    fn give_back(&self) {
+    fn release_reserve(&self) {
         let directory = self.directory.display();
-        match self.reserve_file.give_back() {
+        match self.reserve_file.release() {
             Ok(()) => tracing::warn!(%directory, "the disk is full: releasing the store's reserved space"),
             Err(error) => {
                 tracing::warn!(%directory, %error, "the disk is full and the reserved space could not be released")
@@ -163,19 +163,19 @@ impl DiskRoom {
     }
 
     /// Records that a write failed for lack of room, however much space seems to be free.
-    pub fn note_failed_write(&self) {
+    pub fn record_failed_write(&self) {
         self.write_failed.store(true, Ordering::Relaxed);
     }
 
     /// Whether failed writes may be retried.
-    pub fn has_room_again(&self) -> bool {
+    pub fn has_space_again(&self) -> bool {
         !self.write_failed.load(Ordering::Relaxed) && self.check().is_ok()
     }
 
     /// Records the duration of a log sync.
-    pub fn note_sync(&self, took: Duration) {
+    pub fn record_sync(&self, took: Duration) {
         let mut slow_since = self.slow_since.lock();
-        if took < SLOW_SYNC {
+        if took < SLOW_SYNC_THRESHOLD {
             *slow_since = None;
         } else if slow_since.is_none() {
             *slow_since = Instant::now().checked_sub(took);
@@ -185,12 +185,14 @@ impl DiskRoom {
     /// Whether every sync has been slow for some time. If the disk hangs completely, the leader stops without this
     /// check.
     pub fn is_slow(&self) -> bool {
-        self.slow_since.lock().is_some_and(|since| since.elapsed() >= SLOW_FOR)
+        self.slow_since
+            .lock()
+            .is_some_and(|since| since.elapsed() >= MIN_SLOW_DURATION)
     }
 
     /// Whether a write may be accepted.
     pub fn check(&self) -> Result<(), KvError> {
-        let Room { free, needed } = *self.room.lock();
+        let DiskSpace { free, needed } = *self.space.lock();
         if free >= needed {
             return Ok(());
         }
@@ -210,80 +212,82 @@ mod tests {
     use super::*;
 
     const RESERVE: u64 = 1 << 20;
-    const RESERVE_FILE: u64 = RESERVE * RESERVE_FILE_RESERVES;
+    const RESERVE_FILE: u64 = RESERVE * RESERVE_FILE_FACTOR;
     const LARGE: u64 = 1 << 40;
 
     #[test]
     fn room_is_kept_for_the_store_and_used_when_others_have_filled_the_disk() {
         let directory = tempfile::tempdir().unwrap();
-        let room = DiskRoom::new(directory.path(), RESERVE);
+        let monitor = DiskMonitor::new(directory.path(), RESERVE);
         let now = Instant::now();
-        room.note_room(LARGE, LARGE, now);
-        assert_eq!(room.reserve_file.held(), Some(RESERVE_FILE));
+        monitor.record_space(LARGE, LARGE, now);
+        assert_eq!(monitor.reserve_file.reserved_bytes(), Some(RESERVE_FILE));
 
-        room.note_room(FULL_BYTES, LARGE, now);
-        assert!(room.check().is_ok() && room.reserve_file.held().is_some());
-        room.note_room(0, LARGE, now);
-        assert!(room.check().is_err() && room.reserve_file.held().is_some());
+        monitor.record_space(MIN_FREE_BYTES, LARGE, now);
+        assert!(monitor.check().is_ok() && monitor.reserve_file.reserved_bytes().is_some());
+        monitor.record_space(0, LARGE, now);
+        assert!(monitor.check().is_err() && monitor.reserve_file.reserved_bytes().is_some());
         // It is released only after the processes that filled the disk have stopped.
-        room.note_room(0, LARGE, now + FULL_FOR / 2);
-        assert!(room.reserve_file.held().is_some());
-        let given_back = now + FULL_FOR;
-        room.note_room(0, LARGE, given_back);
-        assert_eq!(room.reserve_file.held(), None);
-        room.note_room(RESERVE_FILE, LARGE, given_back);
-        assert!(room.check().is_ok());
-        room.note_room(RESERVE - 1, LARGE, given_back);
-        assert!(room.check().is_err());
+        monitor.record_space(0, LARGE, now + RESERVE_RELEASE_DELAY / 2);
+        assert!(monitor.reserve_file.reserved_bytes().is_some());
+        let given_back = now + RESERVE_RELEASE_DELAY;
+        monitor.record_space(0, LARGE, given_back);
+        assert_eq!(monitor.reserve_file.reserved_bytes(), None);
+        monitor.record_space(RESERVE_FILE, LARGE, given_back);
+        assert!(monitor.check().is_ok());
+        monitor.record_space(RESERVE - 1, LARGE, given_back);
+        assert!(monitor.check().is_err());
 
-        room.note_room(LARGE, LARGE, given_back);
-        assert_eq!(room.reserve_file.held(), None, "it was used a moment ago");
-        room.note_room(LARGE, LARGE, given_back + TAKE_AGAIN_AFTER);
-        assert_eq!(room.reserve_file.held(), Some(RESERVE_FILE));
+        monitor.record_space(LARGE, LARGE, given_back);
+        assert_eq!(monitor.reserve_file.reserved_bytes(), None, "it was used a moment ago");
+        monitor.record_space(LARGE, LARGE, given_back + RESERVE_RETRY_DELAY);
+        assert_eq!(monitor.reserve_file.reserved_bytes(), Some(RESERVE_FILE));
     }
 
     #[test]
     fn the_room_kept_is_used_when_a_write_fails_though_the_disk_does_not_look_full() {
         let directory = tempfile::tempdir().unwrap();
-        let room = DiskRoom::new(directory.path(), RESERVE);
+        let monitor = DiskMonitor::new(directory.path(), RESERVE);
         let now = Instant::now();
-        room.note_room(LARGE, LARGE, now);
-        room.note_failed_write();
-        room.note_room(2 * FULL_BYTES, LARGE, now);
-        assert!(!room.has_room_again() && room.reserve_file.held().is_some());
-        room.note_room(2 * FULL_BYTES, LARGE, now + FULL_FOR);
-        assert!(room.has_room_again() && room.reserve_file.held().is_none());
+        monitor.record_space(LARGE, LARGE, now);
+        monitor.record_failed_write();
+        monitor.record_space(2 * MIN_FREE_BYTES, LARGE, now);
+        assert!(!monitor.has_space_again() && monitor.reserve_file.reserved_bytes().is_some());
+        monitor.record_space(2 * MIN_FREE_BYTES, LARGE, now + RESERVE_RELEASE_DELAY);
+        assert!(monitor.has_space_again() && monitor.reserve_file.reserved_bytes().is_none());
         // There is nothing more to release: the next check decides.
-        room.note_failed_write();
-        room.note_room(2 * FULL_BYTES, LARGE, now + FULL_FOR);
-        assert!(room.has_room_again());
+        monitor.record_failed_write();
+        monitor.record_space(2 * MIN_FREE_BYTES, LARGE, now + RESERVE_RELEASE_DELAY);
+        assert!(monitor.has_space_again());
     }
 
     #[test]
     fn a_small_disk_keeps_a_part_of_its_room() {
         let directory = tempfile::tempdir().unwrap();
-        let room = DiskRoom::new(directory.path(), RESERVE);
-        let small = RESERVE_FILE * LEAST_DISK_RESERVE_FILES / 4;
-        room.note_room(small, small, Instant::now());
-        assert_eq!(room.reserve_file.held(), Some(RESERVE_FILE / 4));
+        let monitor = DiskMonitor::new(directory.path(), RESERVE);
+        let small = RESERVE_FILE * DISK_SHARE_DIVISOR / 4;
+        monitor.record_space(small, small, Instant::now());
+        assert_eq!(monitor.reserve_file.reserved_bytes(), Some(RESERVE_FILE / 4));
         // The released space is enough to continue.
-        room.note_room(RESERVE_FILE / 4, small, Instant::now());
-        assert!(room.check().is_ok());
+        monitor.record_space(RESERVE_FILE / 4, small, Instant::now());
+        assert!(monitor.check().is_ok());
         // An even smaller disk gets no reserve file and refuses writes sooner.
         let directory = tempfile::tempdir().unwrap();
-        let room = DiskRoom::new(directory.path(), RESERVE);
-        room.note_room(small - 8, small - 8, Instant::now());
-        assert_eq!(room.reserve_file.held(), None);
-        room.note_room(RESERVE - 1, small - 8, Instant::now());
-        assert!(room.check().is_err());
+        let monitor = DiskMonitor::new(directory.path(), RESERVE);
+        monitor.record_space(small - 8, small - 8, Instant::now());
+        assert_eq!(monitor.reserve_file.reserved_bytes(), None);
+        monitor.record_space(RESERVE - 1, small - 8, Instant::now());
+        assert!(monitor.check().is_err());
     }
 
     #[test]
     fn a_disk_is_slow_when_all_of_its_syncs_are_for_some_time() {
         let check = |took_ms: &[u64], expected: bool| {
-            let room = DiskRoom::new(Path::new("."), 0);
-            took_ms.iter().for_each(|ms| room.note_sync(Duration::from_millis(*ms)));
-            assert_eq!(room.is_slow(), expected, "{took_ms:?}");
+            let monitor = DiskMonitor::new(Path::new("."), 0);
+            took_ms
+                .iter()
+                .for_each(|ms| monitor.record_sync(Duration::from_millis(*ms)));
+            assert_eq!(monitor.is_slow(), expected, "{took_ms:?}");
         };
         check(&[], false);
         check(&[999, 999, 999], false);

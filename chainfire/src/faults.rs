@@ -5,16 +5,16 @@ use std::sync::LazyLock;
 
 use crate::kv::Event;
 
-static BROKEN: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("CHAINFIRE_FAULT_BREAK").ok());
+static ACTIVE_FAULT: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("CHAINFIRE_FAULT_BREAK").ok());
 
 /// `stale-read`: linearizable reads are served without contacting other members.
 pub fn stale_reads() -> bool {
-    BROKEN.as_deref() == Some("stale-read")
+    ACTIVE_FAULT.as_deref() == Some("stale-read")
 }
 
 /// `watch-skip`: a watch occasionally loses an event.
 pub fn skip_an_event(events: &mut Vec<Event>, seen: usize) {
-    if BROKEN.as_deref() == Some("watch-skip")
+    if ACTIVE_FAULT.as_deref() == Some("watch-skip")
         && events.len() > seen
         && events.last().is_some_and(|event| event.kv.mod_revision % 97 == 0)
     {

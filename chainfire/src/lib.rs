@@ -17,10 +17,10 @@
 pub mod backup;
 pub mod claim;
 mod codec;
-pub mod descriptors;
 mod disk;
 #[cfg(feature = "faults")]
 mod faults;
+pub mod fd_limit;
 mod files;
 pub mod kv;
 pub mod log;

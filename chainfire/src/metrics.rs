@@ -42,7 +42,7 @@ pub struct RaftMetrics {
     pub leader_changes: Counter,
     pub elections: Counter,
     pub pre_votes_lost: Counter,
-    pub stood_aside: Counter,
+    pub step_downs: Counter,
     pub is_leader: Gauge,
     pub term: Gauge,
     pub last_log_index: Gauge,
@@ -114,7 +114,7 @@ impl RaftMetrics {
             leader_changes: counter(registry, "leader_changes", "Leader changes seen"),
             elections: counter(registry, "elections", "Elections started by this member"),
             pre_votes_lost: counter(registry, "pre_votes_lost", "Elections skipped for lack of quorum"),
-            stood_aside: counter(
+            step_downs: counter(
                 registry,
                 "stood_aside",
                 "Times this leader stepped down for lack of quorum",

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 /// The unit in which the kernel reports the space of a file.
 const BLOCK_BYTES: u64 = 512;
 /// The size of each write, which is followed by a sync, so that the log's own syncs do not wait for the whole file.
-const PART_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub struct ReserveFile {
@@ -30,18 +30,18 @@ impl ReserveFile {
     }
 
     /// The space that the file occupies; `None` if there is no file.
-    pub fn held(&self) -> Option<u64> {
-        self.path.metadata().ok().map(|file| taken_by(&file))
+    pub fn reserved_bytes(&self) -> Option<u64> {
+        self.path.metadata().ok().map(|file| allocated_bytes(&file))
     }
 
-    pub fn give_back(&self) -> io::Result<()> {
+    pub fn release(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
 
     /// Creates the file with this size. It gets its final name only after it occupies all of the space.
-    pub fn take(&self, bytes: u64) -> io::Result<()> {
+    pub fn allocate(&self, bytes: u64) -> io::Result<()> {
         let unfinished = self.path.with_extension("new");
-        let taken = take_room(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, &self.path));
+        let taken = allocate_file(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, &self.path));
         if taken.is_err() {
             // If this fails, the next attempt overwrites the file.
             let _ = fs::remove_file(&unfinished);
@@ -50,14 +50,14 @@ impl ReserveFile {
     }
 }
 
-fn taken_by(file: &fs::Metadata) -> u64 {
+fn allocated_bytes(file: &fs::Metadata) -> u64 {
     file.len().min(file.blocks() * BLOCK_BYTES)
 }
 
-fn take_room(path: &Path, bytes: u64) -> io::Result<()> {
+fn allocate_file(path: &Path, bytes: u64) -> io::Result<()> {
     let file = File::create(path)?;
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-        Ok(()) if taken_by(&file.metadata()?) >= bytes => Ok(()),
+        Ok(()) if allocated_bytes(&file.metadata()?) >= bytes => Ok(()),
         // Some file systems do not support this, and others only claim that they did it.
         Ok(()) | Err(Errno::OPNOTSUPP) => fill(&file, bytes),
         Err(errno) => Err(errno.into()),
@@ -66,7 +66,7 @@ fn take_room(path: &Path, bytes: u64) -> io::Result<()> {
 
 /// Fills the file with data that cannot be compressed or deduplicated.
 fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
-    let mut part = vec![0; PART_BYTES];
+    let mut part = vec![0; CHUNK_BYTES];
     let mut left = bytes;
     while left > 0 {
         let next = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
@@ -88,7 +88,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         fill(&File::create(&path).unwrap(), BYTES).unwrap();
-        assert_eq!(taken_by(&path.metadata().unwrap()), BYTES);
+        assert_eq!(allocated_bytes(&path.metadata().unwrap()), BYTES);
         let written = fs::read(&path).unwrap();
         let parts: Vec<&[u8]> = written.chunks(4096).collect();
         let distinct: std::collections::BTreeSet<&[u8]> = parts.iter().copied().collect();
@@ -99,8 +99,8 @@ mod tests {
     fn a_file_with_holes_holds_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let reserve_file = ReserveFile::new(directory.path());
-        assert_eq!(reserve_file.held(), None);
+        assert_eq!(reserve_file.reserved_bytes(), None);
         File::create(&reserve_file.path).unwrap().set_len(1 << 20).unwrap();
-        assert_eq!(reserve_file.held(), Some(0));
+        assert_eq!(reserve_file.reserved_bytes(), Some(0));
     }
 }

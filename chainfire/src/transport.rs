@@ -26,16 +26,16 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint};
 
 /// The time until the kernel sends the first keepalive probe to a silent peer, and between probes.
-const ASK_AFTER: Duration = Duration::from_secs(15);
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The time after which the kernel closes a connection whose peer acknowledges nothing.
-const GONE_AFTER_MS: u32 = 45_000;
+const TCP_USER_TIMEOUT_MS: u32 = 45_000;
 /// How long a peer may take to begin, and to agree on keys.
-const SECURED_WITHIN: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS connection. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The byte that a member sends first, if the port that it connects to also serves clients. Neither TLS nor HTTP begins
 /// with it. It proves nothing: it only chooses the threads that serve the connection.
-const FROM_MEMBER: u8 = 0x01;
+const MEMBER_PREAMBLE: u8 = 0x01;
 
 /// `host:port`, where the host is a name, an IPv4 or a bracketed IPv6 address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -214,32 +214,32 @@ pub fn connect(address: &str, options: &ConnectOptions) -> Result<Channel, Addre
         None if !as_member => endpoint.tcp_nodelay(true).connect_lazy(),
         None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
             let address = address.clone();
-            async move { open(&address, as_member).await.map(TokioIo::new) }
+            async move { open_tcp(&address, as_member).await.map(TokioIo::new) }
         })),
         Some(tls) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-            open_securely(address.clone(), as_member, Arc::clone(&tls))
+            open_tls(address.clone(), as_member, Arc::clone(&tls))
         })),
     })
 }
 
-type Secured = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
+type ClientTlsStream = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
 /// Connects to a server and agrees on keys with it.
-pub async fn connect_securely(address: Address, tls: Arc<ClientConfig>) -> io::Result<Secured> {
-    open_securely(address, false, tls).await
+pub async fn connect_tls(address: Address, tls: Arc<ClientConfig>) -> io::Result<ClientTlsStream> {
+    open_tls(address, false, tls).await
 }
 
-async fn open_securely(address: Address, as_member: bool, tls: Arc<ClientConfig>) -> io::Result<Secured> {
+async fn open_tls(address: Address, as_member: bool, tls: Arc<ClientConfig>) -> io::Result<ClientTlsStream> {
     let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
-    let stream = open(&address, as_member).await?;
+    let stream = open_tcp(&address, as_member).await?;
     Ok(TokioIo::new(TlsConnector::from(tls).connect(name, stream).await?))
 }
 
-async fn open(address: &Address, as_member: bool) -> io::Result<TcpStream> {
+async fn open_tcp(address: &Address, as_member: bool) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect((address.host(), address.port())).await?;
     stream.set_nodelay(true)?;
     if as_member {
-        stream.write_u8(FROM_MEMBER).await?;
+        stream.write_u8(MEMBER_PREAMBLE).await?;
     }
     Ok(stream)
 }
@@ -248,16 +248,16 @@ async fn open(address: &Address, as_member: bool) -> io::Result<TcpStream> {
 pub(crate) async fn is_from_member(stream: &mut TcpStream) -> io::Result<bool> {
     let mut first = [0];
     stream.peek(&mut first).await?;
-    if first[0] == FROM_MEMBER {
+    if first[0] == MEMBER_PREAMBLE {
         stream.read_u8().await?;
     }
-    Ok(first[0] == FROM_MEMBER)
+    Ok(first[0] == MEMBER_PREAMBLE)
 }
 
 /// Which connections a server accepts. If the configuration of TLS is replaced, connections that were accepted with the
 /// earlier one end.
 #[derive(Debug, Clone)]
-pub enum Accepts {
+pub enum AcceptMode {
     /// Without encryption.
     Plain,
     Tls(watch::Receiver<Option<Arc<ServerConfig>>>),
@@ -267,7 +267,7 @@ pub enum Accepts {
 
 /// The other end of an accepted connection. Each request has it as an extension.
 #[derive(Debug, Clone)]
-pub struct Remote {
+pub struct PeerInfo {
     pub address: SocketAddr,
     /// The address of this machine that it has connected to.
     pub local: Option<SocketAddr>,
@@ -279,15 +279,15 @@ pub struct Remote {
     pub is_trusted: Arc<OnceCell<bool>>,
     /// Whether it came through a Unix socket. Its addresses are those of the loopback interface then.
     pub is_unix: bool,
-    /// On a port that accepts [`Accepts::Both`], the program sets this once the peer has shown a valid login.
-    pub authenticated: Authenticated,
+    /// On a port that accepts [`AcceptMode::Both`], the program sets this once the peer has shown a valid login.
+    pub authenticated: AuthFlag,
 }
 
 /// Whether the peer of a connection has authenticated. Until then, the connection has tight limits and a deadline.
 #[derive(Debug, Clone, Default)]
-pub struct Authenticated(CancellationToken);
+pub struct AuthFlag(CancellationToken);
 
-impl Authenticated {
+impl AuthFlag {
     pub fn set(&self) {
         self.0.cancel();
     }
@@ -310,20 +310,20 @@ pub fn client_network(client: IpAddr) -> IpAddr {
 }
 
 /// An accepted connection.
-pub(crate) enum Accepted {
+pub(crate) enum AcceptedStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>, Arc<ServerConfig>),
 }
 
-impl Accepts {
+impl AcceptMode {
     /// Agrees on keys with the peer, if the connection is to be encrypted.
-    pub(crate) async fn secure(
+    pub(crate) async fn handshake(
         &self,
         stream: TcpStream,
         address: SocketAddr,
-        authenticated: Authenticated,
-    ) -> io::Result<(Accepted, Remote)> {
-        let mut remote = Remote {
+        authenticated: AuthFlag,
+    ) -> io::Result<(AcceptedStream, PeerInfo)> {
+        let mut remote = PeerInfo {
             address,
             local: stream.local_addr().ok(),
             is_encrypted: false,
@@ -340,26 +340,26 @@ impl Accepts {
             }
             Self::Both(tls) => {
                 let mut first = [0];
-                timeout(SECURED_WITHIN, stream.peek(&mut first)).await??;
+                timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
                 let tls = tls.borrow().clone();
                 tls.filter(|_| first[0] == TLS_HANDSHAKE)
             }
         };
         let Some(tls) = tls else {
-            return Ok((Accepted::Plain(stream), remote));
+            return Ok((AcceptedStream::Plain(stream), remote));
         };
-        let stream = timeout(SECURED_WITHIN, TlsAcceptor::from(Arc::clone(&tls)).accept(stream)).await??;
+        let stream = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(&tls)).accept(stream)).await??;
         remote.is_encrypted = true;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         remote.certificate = chain.first().map(|certificate| certificate.clone().into_owned());
         if remote.certificate.is_some() || matches!(self, Self::Tls(_)) {
             remote.authenticated.set();
         }
-        Ok((Accepted::Tls(Box::new(stream), tls), remote))
+        Ok((AcceptedStream::Tls(Box::new(stream), tls), remote))
     }
 
     /// Returns when this configuration, with which a connection was accepted, is replaced.
-    pub(crate) async fn replaced(&self, accepted: &Arc<ServerConfig>) {
+    pub(crate) async fn wait_tls_replaced(&self, accepted: &Arc<ServerConfig>) {
         if let Self::Tls(tls) | Self::Both(tls) = self {
             let is_other = |now: &Option<Arc<ServerConfig>>| now.as_ref().is_none_or(|now| !Arc::ptr_eq(now, accepted));
             if tls.clone().wait_for(is_other).await.is_ok() {
@@ -373,12 +373,12 @@ impl Accepts {
 
 /// Configures an accepted connection: responses are sent without delay, and the kernel detects a peer that disappeared
 /// silently, whatever the protocol. The connection also works if an option cannot be set.
-pub fn tune(stream: &TcpStream) {
+pub fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);
-    let _ = sockopt::set_tcp_keepidle(stream, ASK_AFTER);
-    let _ = sockopt::set_tcp_keepintvl(stream, ASK_AFTER);
-    let _ = sockopt::set_tcp_user_timeout(stream, GONE_AFTER_MS);
+    let _ = sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_INTERVAL);
+    let _ = sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_INTERVAL);
+    let _ = sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT_MS);
 }
 
 /// Why the server cannot listen on an address.

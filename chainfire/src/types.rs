@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::kv::TxnAnswer;
+use crate::kv::TxnResult;
 use crate::proto;
 
 /// The id of a member. It is never reused, not even for the same machine.
@@ -23,9 +23,9 @@ pub struct Peer {
 
 /// An encoded `CommandBatch`. The proposer encodes it once; the log and the network do not decode it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Commands(pub Bytes);
+pub struct EncodedCommands(pub Bytes);
 
-impl fmt::Debug for Commands {
+impl fmt::Debug for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Commands({} bytes)", self.0.len())
     }
@@ -33,10 +33,10 @@ impl fmt::Debug for Commands {
 
 /// The result of one command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    Txn(TxnAnswer),
+pub enum CommandResult {
+    Txn(TxnResult),
     MemberId(u64),
-    Level(u32),
+    FeatureLevel(u32),
     Refused(String),
     /// This version does not know the command: every member skipped it.
     Unknown,
@@ -54,13 +54,13 @@ pub struct SnapshotFile {
 }
 
 /// One answer for each command of an entry. Empty for entries without commands.
-pub type Answers = Vec<Answer>;
+pub type CommandResults = Vec<CommandResult>;
 
 openraft::declare_raft_types!(
     /// The type parameters for openraft.
     pub TypeConfig:
-        D = Commands,
-        R = Answers,
+        D = EncodedCommands,
+        R = CommandResults,
         NodeId = MemberId,
         Node = Peer,
         Entry = openraft::Entry<TypeConfig>,

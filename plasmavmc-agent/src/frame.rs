@@ -18,7 +18,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// to compute, so a larger limit would let a hostile guest keep a processor of its host busy.
 pub const MAX_PAYLOAD_BYTES: usize = 16 * 1024;
 /// The longest incomplete frame, and one read of 64 KiB behind it.
-const MAX_KEPT_BYTES: usize = HEADER_BYTES + MAX_PAYLOAD_BYTES + CHECKSUM_BYTES + 64 * 1024;
+const MAX_BUFFER_BYTES: usize = HEADER_BYTES + MAX_PAYLOAD_BYTES + CHECKSUM_BYTES + 64 * 1024;
 
 /// Makes a frame. `None`: the payload is too long.
 pub fn encode(payload: &[u8]) -> Option<Vec<u8>> {
@@ -38,16 +38,16 @@ pub fn encode(payload: &[u8]) -> Option<Vec<u8>> {
 /// Finds the frames in a stream. As an iterator, it returns the payloads that are complete.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    kept: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Decoder {
     /// Adds what was read, 64 KiB at most. Take all frames before the next call: the oldest bytes are dropped if there
     /// are too many.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.kept.extend_from_slice(bytes);
-        let surplus = self.kept.len().saturating_sub(MAX_KEPT_BYTES);
-        self.kept.drain(..surplus);
+        self.buffer.extend_from_slice(bytes);
+        let surplus = self.buffer.len().saturating_sub(MAX_BUFFER_BYTES);
+        self.buffer.drain(..surplus);
     }
 }
 
@@ -57,22 +57,22 @@ impl Iterator for Decoder {
     fn next(&mut self) -> Option<Vec<u8>> {
         let mut first_incomplete = None;
         let mut from = 0;
-        while let Some(start) = find_magic(&self.kept, from) {
-            match look(&self.kept[start..]) {
-                Found::Payload { end } => {
-                    let payload = self.kept[start + HEADER_BYTES..start + end].to_vec();
+        while let Some(start) = find_magic(&self.buffer, from) {
+            match check_frame(&self.buffer[start..]) {
+                FrameStatus::Payload { end } => {
+                    let payload = self.buffer[start + HEADER_BYTES..start + end].to_vec();
                     // The checksum stays: if this frame was cut in it, its last bytes belong to the next frame.
-                    self.kept.drain(..start + end);
+                    self.buffer.drain(..start + end);
                     return Some(payload);
                 }
-                Found::Incomplete => first_incomplete = first_incomplete.or(Some(start)),
-                Found::Damaged => {}
+                FrameStatus::Incomplete => first_incomplete = first_incomplete.or(Some(start)),
+                FrameStatus::Damaged => {}
             }
             from = start + 1;
         }
-        self.kept.drain(..first_incomplete.unwrap_or(self.kept.len()));
+        self.buffer.drain(..first_incomplete.unwrap_or(self.buffer.len()));
         // A host has a decoder for every guest.
-        self.kept.shrink_to_fit();
+        self.buffer.shrink_to_fit();
         None
     }
 }
@@ -85,7 +85,7 @@ fn find_magic(bytes: &[u8], from: usize) -> Option<usize> {
     })
 }
 
-enum Found {
+enum FrameStatus {
     /// The payload ends here, counted from the beginning of the frame.
     Payload {
         end: usize,
@@ -94,22 +94,22 @@ enum Found {
     Damaged,
 }
 
-fn look(frame: &[u8]) -> Found {
-    let Some(length) = number(frame, MAGIC.len()) else {
-        return Found::Incomplete;
+fn check_frame(frame: &[u8]) -> FrameStatus {
+    let Some(length) = read_u32(frame, MAGIC.len()) else {
+        return FrameStatus::Incomplete;
     };
     let end = HEADER_BYTES.saturating_add(length as usize);
     if end > HEADER_BYTES + MAX_PAYLOAD_BYTES {
-        return Found::Damaged;
+        return FrameStatus::Damaged;
     }
-    match number(frame, end) {
-        None => Found::Incomplete,
-        Some(checksum) if checksum == crc32fast::hash(&frame[MAGIC.len()..end]) => Found::Payload { end },
-        Some(_) => Found::Damaged,
+    match read_u32(frame, end) {
+        None => FrameStatus::Incomplete,
+        Some(checksum) if checksum == crc32fast::hash(&frame[MAGIC.len()..end]) => FrameStatus::Payload { end },
+        Some(_) => FrameStatus::Damaged,
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     let bytes = bytes.get(at..at + 4)?;
     Some(u32::from_be_bytes(bytes.try_into().ok()?))
 }

@@ -9,16 +9,16 @@ mod generated {
     include!(concat!(env!("OUT_DIR"), "/plasmavmc.agent.rs"));
 }
 
-const FILE_SYSTEMS: usize = 24;
-const NETWORK_CARDS: usize = 16;
-const ADDRESSES: usize = 8;
-const UNITS: usize = 16;
-const NAME_BYTES: usize = 128;
+const MAX_FILE_SYSTEMS: usize = 24;
+const MAX_NETWORK_CARDS: usize = 16;
+const MAX_ADDRESSES: usize = 8;
+const MAX_UNITS: usize = 16;
+const MAX_NAME_BYTES: usize = 128;
 
 /// Leaves out what is too much. The agent does this so that the report fits into a frame, and the host so that no guest
 /// fills its memory.
-pub fn bounded(mut report: Report) -> Report {
-    let fits = |name: &String| name.len() <= NAME_BYTES;
+pub fn truncate_report(mut report: Report) -> Report {
+    let fits = |name: &String| name.len() <= MAX_NAME_BYTES;
     if !fits(&report.hostname) {
         report.hostname.clear();
     }
@@ -27,19 +27,19 @@ pub fn bounded(mut report: Report) -> Report {
         .network_cards
         .retain(|card| fits(&card.name) && card.mac.len() <= "00:00:00:00:00:00".len());
     report.failed_units.retain(fits);
-    cut(&mut report.file_systems, FILE_SYSTEMS);
-    cut(&mut report.network_cards, NETWORK_CARDS);
-    cut(&mut report.failed_units, UNITS);
+    truncate(&mut report.file_systems, MAX_FILE_SYSTEMS);
+    truncate(&mut report.network_cards, MAX_NETWORK_CARDS);
+    truncate(&mut report.failed_units, MAX_UNITS);
     for card in &mut report.network_cards {
         card.addresses
             .retain(|address| address.len() <= "0000:0000:0000:0000:0000:0000:0000:0000".len());
-        cut(&mut card.addresses, ADDRESSES);
+        truncate(&mut card.addresses, MAX_ADDRESSES);
     }
     report
 }
 
-fn cut<T>(list: &mut Vec<T>, most: usize) {
-    list.truncate(most);
+fn truncate<T>(list: &mut Vec<T>, max: usize) {
+    list.truncate(max);
     list.shrink_to_fit();
 }
 
@@ -54,30 +54,30 @@ mod tests {
     fn the_largest_report_fits_into_a_frame() {
         let name = |bytes| "x".repeat(bytes);
         let file_system = FileSystem {
-            path: name(NAME_BYTES),
+            path: name(MAX_NAME_BYTES),
             size_kb: u64::MAX,
             used_kb: u64::MAX,
         };
         let card = NetworkCard {
-            name: name(NAME_BYTES),
+            name: name(MAX_NAME_BYTES),
             mac: name(17),
             addresses: vec![name(39); 100],
             received_bytes: u64::MAX,
             sent_bytes: u64::MAX,
         };
         let too_long = FileSystem {
-            path: name(NAME_BYTES + 1),
+            path: name(MAX_NAME_BYTES + 1),
             ..file_system.clone()
         };
-        let report = bounded(Report {
-            hostname: name(NAME_BYTES),
+        let report = truncate_report(Report {
+            hostname: name(MAX_NAME_BYTES),
             file_systems: [vec![too_long], vec![file_system; 100]].concat(),
             network_cards: vec![card; 100],
-            failed_units: vec![name(NAME_BYTES); 100],
+            failed_units: vec![name(MAX_NAME_BYTES); 100],
             ..Report::default()
         });
-        assert_eq!(report.file_systems.len(), FILE_SYSTEMS);
-        assert_eq!(report.network_cards[0].addresses.len(), ADDRESSES);
+        assert_eq!(report.file_systems.len(), MAX_FILE_SYSTEMS);
+        assert_eq!(report.network_cards[0].addresses.len(), MAX_ADDRESSES);
         let message = ToHost {
             message: Some(to_host::Message::Report(report)),
         };

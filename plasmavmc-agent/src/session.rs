@@ -15,65 +15,65 @@ use crate::message::{Hello, Ping, ToGuest, ToHost, to_guest, to_host};
 use crate::telemetry::Collector;
 
 /// The host always reads, so if it accepts nothing for this long, something between us is stuck.
-const WRITE_WITHIN: Duration = Duration::from_secs(5);
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// From the start of the agent. In a shorter time, the use of the processors says nothing.
-pub const FIRST_REPORT_AFTER: Duration = Duration::from_secs(1);
-const SHORTEST_REPORT_EVERY: Duration = Duration::from_millis(100);
-const LONGEST_REPORT_EVERY: Duration = Duration::from_secs(600);
+pub const FIRST_REPORT_DELAY: Duration = Duration::from_secs(1);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 const READ_BYTES: usize = 4096;
 /// Messages that wait to be written. Further ones are dropped.
 const MAX_UNSENT_BYTES: usize = 64 * 1024;
 
 struct Session<'a> {
     port: &'a OwnedFd,
-    is_heard: bool,
+    was_pinged: bool,
     decoder: Decoder,
     unsent: Vec<u8>,
     /// Set while something is unsent.
-    write_by: Option<Instant>,
-    report_every: Duration,
+    write_deadline: Option<Instant>,
+    report_interval: Duration,
     report_at: Instant,
-    reports_from: Instant,
+    earliest_report: Instant,
 }
 
 /// Returns why the connection ended, and whether the host had asked for anything.
-pub fn run(port: &OwnedFd, collector: &mut Collector, reports_from: Instant) -> (io::Error, bool) {
+pub fn run(port: &OwnedFd, collector: &mut Collector, earliest_report: Instant) -> (io::Error, bool) {
     let mut session = Session {
         port,
-        is_heard: false,
+        was_pinged: false,
         decoder: Decoder::default(),
         unsent: Vec::new(),
-        write_by: None,
-        report_every: REPORT_EVERY,
-        report_at: Instant::now() + REPORT_EVERY,
-        reports_from,
+        write_deadline: None,
+        report_interval: REPORT_INTERVAL,
+        report_at: Instant::now() + REPORT_INTERVAL,
+        earliest_report,
     };
     // The host may not have noticed that an earlier agent is gone.
-    session.say_hello(0);
+    session.send_hello(0);
     loop {
-        if let Err(error) = session.turn(collector) {
-            return (error, session.is_heard);
+        if let Err(error) = session.poll_once(collector) {
+            return (error, session.was_pinged);
         }
     }
 }
 
 impl Session<'_> {
-    fn turn(&mut self, collector: &mut Collector) -> io::Result<()> {
+    fn poll_once(&mut self, collector: &mut Collector) -> io::Result<()> {
         let now = Instant::now();
-        if self.write_by.is_some_and(|by| by <= now) {
+        if self.write_deadline.is_some_and(|by| by <= now) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out writing to the host"));
         }
         if self.report_at <= now {
-            self.report_at = now + self.report_every;
+            self.report_at = now + self.report_interval;
             self.send(to_host::Message::Report(collector.report()));
         }
-        let wake_at = self.write_by.map_or(self.report_at, |by| by.min(self.report_at));
-        let mut wanted = PollFlags::IN;
+        let wake_at = self.write_deadline.map_or(self.report_at, |by| by.min(self.report_at));
+        let mut interest = PollFlags::IN;
         if !self.unsent.is_empty() {
-            wanted |= PollFlags::OUT;
+            interest |= PollFlags::OUT;
         }
-        let mut ready = [PollFd::new(self.port, wanted)];
+        let mut ready = [PollFd::new(self.port, interest)];
         match poll(&mut ready, Some(&timespec(wake_at.saturating_duration_since(now)))) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
@@ -101,25 +101,27 @@ impl Session<'_> {
         let payloads: Vec<Vec<u8>> = self.decoder.by_ref().collect();
         for payload in payloads {
             // A message that this version does not know is empty here.
-            let message = ToGuest::decode(payload.as_slice()).ok().and_then(|told| told.message);
+            let message = ToGuest::decode(payload.as_slice())
+                .ok()
+                .and_then(|decoded| decoded.message);
             if let Some(to_guest::Message::Ping(ping)) = message {
-                self.answer(ping);
+                self.handle_ping(ping);
             }
         }
         Ok(())
     }
 
-    fn answer(&mut self, ping: Ping) {
-        self.is_heard = true;
-        self.say_hello(ping.session);
+    fn handle_ping(&mut self, ping: Ping) {
+        self.was_pinged = true;
+        self.send_hello(ping.session);
         if ping.report_every_ms > 0 {
-            let every = Duration::from_millis(ping.report_every_ms.into());
-            self.report_every = every.clamp(SHORTEST_REPORT_EVERY, LONGEST_REPORT_EVERY);
+            let interval = Duration::from_millis(ping.report_every_ms.into());
+            self.report_interval = interval.clamp(MIN_REPORT_INTERVAL, MAX_REPORT_INTERVAL);
         }
-        self.report_at = Instant::now().max(self.reports_from);
+        self.report_at = Instant::now().max(self.earliest_report);
     }
 
-    fn say_hello(&mut self, session: u64) {
+    fn send_hello(&mut self, session: u64) {
         self.send(to_host::Message::Hello(Hello {
             session,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -133,7 +135,7 @@ impl Session<'_> {
         let frame = frame.filter(|frame| self.unsent.len() + frame.len() <= MAX_UNSENT_BYTES);
         let Some(frame) = frame else { return };
         self.unsent.extend(frame);
-        self.write_by = self.write_by.or_else(|| Some(Instant::now() + WRITE_WITHIN));
+        self.write_deadline = self.write_deadline.or_else(|| Some(Instant::now() + WRITE_TIMEOUT));
     }
 
     fn write(&mut self) -> io::Result<()> {
@@ -142,7 +144,7 @@ impl Session<'_> {
             Err(Errno::AGAIN | Errno::INTR) => return Ok(()),
             Err(error) => return Err(error.into()),
         }
-        self.write_by = (!self.unsent.is_empty()).then(|| Instant::now() + WRITE_WITHIN);
+        self.write_deadline = (!self.unsent.is_empty()).then(|| Instant::now() + WRITE_TIMEOUT);
         Ok(())
     }
 }

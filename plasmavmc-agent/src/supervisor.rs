@@ -16,46 +16,46 @@ use crate::port;
 use crate::session::{self, timespec};
 use crate::telemetry::Collector;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 /// QEMU needs up to a second to connect, and the host is to hear from the guest within five.
-const LONGEST_PAUSE: Duration = Duration::from_secs(3);
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// A port that is missing gets its name a moment later, or never.
-const LONGEST_WITHOUT_PORT: Duration = Duration::from_secs(30);
+const MAX_BACKOFF_WITHOUT_PORT: Duration = Duration::from_secs(30);
 
 /// Never returns: only a signal ends the agent.
 pub fn run(path: &Path) -> ! {
-    let mut collector = Collector::begin();
-    let reports_from = Instant::now() + session::FIRST_REPORT_AFTER;
+    let mut collector = Collector::new();
+    let reports_from = Instant::now() + session::FIRST_REPORT_DELAY;
     let mut failures: u32 = 0;
-    let mut last_said = String::new();
+    let mut last_message = String::new();
     loop {
-        let (error, is_heard) = match port::open(path) {
+        let (error, was_pinged) = match port::open(path) {
             Ok(port) => session::run(&port, &mut collector, reports_from),
             Err(error) => (error, false),
         };
-        if is_heard {
+        if was_pinged {
             failures = 0;
         }
         // A host that is away for days must not fill the guest's journal.
-        let said = format!("plasmavmc-agent: {}: {error}", path.display());
-        if said != last_said {
+        let message = format!("plasmavmc-agent: {}: {error}", path.display());
+        if message != last_message {
             // The agent works on without a journal.
-            let _ = writeln!(io::stderr(), "{said}");
-            last_said = said;
+            let _ = writeln!(io::stderr(), "{message}");
+            last_message = message;
         }
-        let pause = pause_after(error.kind(), failures);
+        let pause = backoff(error.kind(), failures);
         failures = failures.saturating_add(1);
         // If a signal interrupts the pause, the next attempt is only earlier.
         let _ = poll(&mut [], Some(&timespec(pause)));
     }
 }
 
-fn pause_after(error: io::ErrorKind, failures: u32) -> Duration {
-    let longest = match error {
-        io::ErrorKind::NotFound => LONGEST_WITHOUT_PORT,
-        _ => LONGEST_PAUSE,
+fn backoff(error: io::ErrorKind, failures: u32) -> Duration {
+    let max = match error {
+        io::ErrorKind::NotFound => MAX_BACKOFF_WITHOUT_PORT,
+        _ => MAX_BACKOFF,
     };
-    (FIRST_PAUSE * 2_u32.pow(failures.min(10))).min(longest)
+    (INITIAL_BACKOFF * 2_u32.pow(failures.min(10))).min(max)
 }
 
 #[cfg(test)]
@@ -64,9 +64,8 @@ mod tests {
 
     #[test]
     fn the_pauses_grow_up_to_a_limit() {
-        let pauses =
-            [0, 1, 4, 5, u32::MAX].map(|failures| pause_after(io::ErrorKind::BrokenPipe, failures).as_millis());
+        let pauses = [0, 1, 4, 5, u32::MAX].map(|failures| backoff(io::ErrorKind::BrokenPipe, failures).as_millis());
         assert_eq!(pauses, [200, 400, 3000, 3000, 3000]);
-        assert_eq!(pause_after(io::ErrorKind::NotFound, 99), LONGEST_WITHOUT_PORT);
+        assert_eq!(backoff(io::ErrorKind::NotFound, 99), MAX_BACKOFF_WITHOUT_PORT);
     }
 }

@@ -13,12 +13,12 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::admission::Admitter;
+use plasmavmc_core::admission::AdmissionControl;
 use plasmavmc_core::operations;
-use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Engine, Store, Transaction};
-use plasmavmc_types::{HostId, Invalid, OperationId, Requester, Role, Task, VmId, VmRef};
+use plasmavmc_types::{HostId, OperationId, Requester, Role, Task, ValidationError, VmId, VmRef};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -26,23 +26,23 @@ use tonic::metadata::MetadataValue;
 use uuid::Uuid;
 
 use crate::error::ApiError;
-use crate::numbers::Numbers;
-use crate::shares::{Share, Stock};
+use crate::permits::{ClientPermit, PermitPool};
+use crate::vmids::VmidAllocator;
 
 /// How long to wait for a host that was admitted by another server a moment ago.
-const HOST_KNOWN_WITHIN: Duration = Duration::from_millis(500);
+const HOST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The most open watches of VMs, events and operations on one server.
-const WATCHES: usize = 1000;
+const MAX_WATCHES: usize = 1000;
 /// The most plans of environments that wait for their turn, each with its request.
-const PLANS: usize = 32;
+const MAX_QUEUED_PLANS: usize = 32;
 /// How many watches read the history of the store at the same time.
-const REPLAYS: usize = 4;
+const MAX_CONCURRENT_REPLAYS: usize = 4;
 /// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
-const CONSOLES: usize = 1000;
+const MAX_CONSOLES: usize = 1000;
 /// The most connections to the guests of this host. Exposed ports may have many, so these do not
 /// count as consoles.
-const CONNECTIONS: usize = 4000;
+const MAX_CONNECTIONS: usize = 4000;
 
 const REQUESTER_HEADER: &str = "plasmavmc-requester-bin";
 
@@ -52,24 +52,24 @@ pub struct Backend {
     pub store: Store,
     /// The host of this server.
     pub host: HostId,
-    pub numbers: Numbers,
+    pub vmids: VmidAllocator,
     /// Ends every stream.
     pub stop: CancellationToken,
     /// How many members of the store vote.
     pub voters: watch::Receiver<usize>,
     pub engine: Engine,
     /// Held while an environment is planned, which keeps a processor busy.
-    pub planning: Arc<tokio::sync::Mutex<()>>,
+    pub plan_lock: Arc<tokio::sync::Mutex<()>>,
     /// Held while the history of the store is read, which takes megabytes.
-    pub replaying: Arc<Semaphore>,
-    plans: Stock,
-    watches: Stock,
-    consoles: Stock,
-    connections: Stock,
-    outputs: Stock,
+    pub replay_permits: Arc<Semaphore>,
+    plans: PermitPool,
+    watches: PermitPool,
+    consoles: PermitPool,
+    connections: PermitPool,
+    outputs: PermitPool,
     /// The client that calls.
     pub client: Option<SocketAddr>,
-    /// The VMs that the caller sees: all, unless [`Self::seen_by`] says otherwise.
+    /// The VMs that the caller sees: all, unless [`Self::with_scope`] says otherwise.
     pub scope: Scope,
     /// `None`: the cluster itself.
     pub requester: Option<Requester>,
@@ -85,8 +85,8 @@ impl std::ops::Deref for Backend {
 
 impl Backend {
     /// The admission rules for this caller.
-    pub fn admitter(&self, role: Role) -> Admitter<'_> {
-        Admitter {
+    pub fn admitter(&self, role: Role) -> AdmissionControl<'_> {
+        AdmissionControl {
             scope: &self.scope,
             role,
             voters: *self.voters.borrow(),
@@ -107,37 +107,37 @@ impl Backend {
             requester: None,
             store,
             host,
-            numbers: Numbers::default(),
+            vmids: VmidAllocator::default(),
 
-            planning: Arc::default(),
-            replaying: Arc::new(Semaphore::new(REPLAYS)),
+            plan_lock: Arc::default(),
+            replay_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REPLAYS)),
             stop,
-            plans: Stock::of(PLANS),
-            watches: Stock::of(WATCHES),
-            consoles: Stock::of(CONSOLES),
-            connections: Stock::of(CONNECTIONS),
-            outputs: Stock::of(CONSOLES),
+            plans: PermitPool::new(MAX_QUEUED_PLANS),
+            watches: PermitPool::new(MAX_WATCHES),
+            consoles: PermitPool::new(MAX_CONSOLES),
+            connections: PermitPool::new(MAX_CONNECTIONS),
+            outputs: PermitPool::new(MAX_CONSOLES),
             client: None,
             scope: Scope::All,
         }
     }
 
     /// The backend for the calls of this client.
-    pub fn called_by(self, client: Option<SocketAddr>) -> Self {
+    pub fn with_client(self, client: Option<SocketAddr>) -> Self {
         Self { client, ..self }
     }
 
     /// The backend for the calls of somebody who sees these VMs.
-    pub fn seen_by(self, scope: Scope) -> Self {
+    pub fn with_scope(self, scope: Scope) -> Self {
         Self { scope, ..self }
     }
 
-    pub fn requested_by(self, requester: Option<Requester>) -> Self {
+    pub fn with_requester(self, requester: Option<Requester>) -> Self {
         Self { requester, ..self }
     }
 
     /// Wraps a message for a host, which records the caller in the operation that it begins.
-    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+    pub fn forwarded_request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         let requester = serde_json::to_vec(&self.requester).unwrap_or_default();
         request
@@ -147,10 +147,10 @@ impl Backend {
     }
 
     /// The backend for a request that a server has forwarded.
-    pub fn of_peer<T>(&self, request: &tonic::Request<T>) -> Self {
+    pub fn for_peer_request<T>(&self, request: &tonic::Request<T>) -> Self {
         let header = request.metadata().get_bin(REQUESTER_HEADER);
         self.clone()
-            .requested_by(header.and_then(|header| serde_json::from_slice(&header.to_bytes().ok()?).ok()))
+            .with_requester(header.and_then(|header| serde_json::from_slice(&header.to_bytes().ok()?).ok()))
     }
 
     /// Returns the transaction that stores a new operation of the caller.
@@ -169,11 +169,11 @@ impl Backend {
 
     /// Finds the VM that the caller names, if the caller sees it.
     pub fn find_vm(&self, view: &ClusterView, text: &str) -> Result<VmId, ApiError> {
-        let reference: VmRef = text.parse().map_err(|invalid: Invalid| ApiError::Field {
+        let reference: VmRef = text.parse().map_err(|invalid: ValidationError| ApiError::Field {
             field: "id".to_owned(),
             problem: format!("must be a VM name or ID: {invalid}"),
         })?;
-        let found = view.find(&reference).filter(|vm| self.scope.sees(view, *vm));
+        let found = view.find_vm(&reference).filter(|vm| self.scope.can_see(view, *vm));
         found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))
     }
 
@@ -191,7 +191,7 @@ impl Backend {
     }
 
     /// [`Store::change`], for a decision that needs no heartbeats.
-    pub async fn change_to<T: Send>(
+    pub async fn change_returning<T: Send>(
         &self,
         decide: impl Fn(&ClusterView) -> Result<(Option<Transaction>, T), ApiError> + Send,
     ) -> Result<T, ApiError> {
@@ -199,13 +199,14 @@ impl Backend {
     }
 
     /// Reads the cache, together with what is known of the hosts' heartbeats.
-    pub fn look<R>(&self, read: impl FnOnce(&ClusterView, &Heard) -> R) -> R {
-        self.cache.look(Instant::now(), |view, heard| read(view, &heard))
+    pub fn read_with_heartbeats<R>(&self, read: impl FnOnce(&ClusterView, &HeartbeatAges) -> R) -> R {
+        self.cache
+            .read_with_heartbeats(Instant::now(), |view, heartbeat_ages| read(view, &heartbeat_ages))
     }
 
     /// Reads the cache for answers that may tell of other VMs: see [`Scope::told`].
-    pub fn told<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
-        self.cache.read(|view| read(&self.scope.told(view)))
+    pub fn read_scoped<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
+        self.cache.read(|view| read(&self.scope.redacted_view(view)))
     }
 
     /// [`Store::wait_for`], until the streams of this server end.
@@ -218,13 +219,13 @@ impl Backend {
     }
 
     /// Ends a stream about a VM as soon as the caller no longer sees this VM.
-    pub fn while_seen<T: Send + 'static>(&self, vm: VmId, stream: BoxStream<'static, T>) -> BoxStream<'static, T> {
+    pub fn while_visible<T: Send + 'static>(&self, vm: VmId, stream: BoxStream<'static, T>) -> BoxStream<'static, T> {
         if !self.scope.is_limited() {
             return stream;
         }
         let backend = self.clone();
         let hidden = async move {
-            let is_hidden = |view: &ClusterView| (!backend.scope.sees(view, vm)).then_some(());
+            let is_hidden = |view: &ClusterView| (!backend.scope.can_see(view, vm)).then_some(());
             if backend.wait_for(is_hidden).await.is_err() {
                 // This server stops. The stream ends by itself, and says why.
                 pending::<()>().await;
@@ -244,42 +245,44 @@ impl Backend {
             let is_known = view.hosts.get(&host).is_some_and(|host| host.record.is_some());
             (is_known || view.host_records().next().is_none()).then_some(())
         });
-        let known = timeout(HOST_KNOWN_WITHIN, known).await;
+        let known = timeout(HOST_LOOKUP_TIMEOUT, known).await;
         known.unwrap_or(Err(ApiError::HostRemoved(host)))
     }
 
     /// A permit for one plan of an environment, valid until it is dropped.
-    pub fn plan_permit(&self) -> Result<Share, ApiError> {
-        self.plans.take(self.client).ok_or(ApiError::TooManyRequests)
+    pub fn plan_permit(&self) -> Result<ClientPermit, ApiError> {
+        self.plans.try_acquire(self.client).ok_or(ApiError::TooManyRequests)
     }
 
     /// A permit for one watch, valid until it is dropped.
-    pub fn watch_permit(&self) -> Result<Share, ApiError> {
-        let limit = self.watches.most();
-        self.watches.take(self.client).ok_or(ApiError::TooManyWatches { limit })
+    pub fn watch_permit(&self) -> Result<ClientPermit, ApiError> {
+        let limit = self.watches.max_per_client();
+        self.watches
+            .try_acquire(self.client)
+            .ok_or(ApiError::TooManyWatches { limit })
     }
 
     /// A permit for one console, valid until it is dropped.
-    pub fn console_permit(&self) -> Result<Share, ApiError> {
-        let limit = self.consoles.most();
+    pub fn console_permit(&self) -> Result<ClientPermit, ApiError> {
+        let limit = self.consoles.max_per_client();
         self.consoles
-            .take(self.client)
+            .try_acquire(self.client)
             .ok_or(ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one program in a guest of this host. It grows with the output that the client has not read.
-    pub fn output_permit(&self) -> Result<Share, ApiError> {
-        let limit = self.outputs.most();
+    pub fn output_permit(&self) -> Result<ClientPermit, ApiError> {
+        let limit = self.outputs.max_per_client();
         self.outputs
-            .take(self.client)
+            .try_acquire(self.client)
             .ok_or(ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one connection to a guest of this host, valid until it is dropped.
-    pub fn connection_permit(&self) -> Result<Share, ApiError> {
-        let limit = self.connections.most();
+    pub fn connection_permit(&self) -> Result<ClientPermit, ApiError> {
+        let limit = self.connections.max_per_client();
         self.connections
-            .take(self.client)
+            .try_acquire(self.client)
             .ok_or(ApiError::TooManyConnections { limit })
     }
 }

@@ -9,36 +9,36 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
 /// The longest wait, whatever the caller asks for: an operation that takes longer has failed long before.
-const LONGEST: Duration = Duration::from_secs(3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for the response to reach the caller.
-const ON_THE_WAY: Duration = Duration::from_millis(200);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
 /// Whom this server takes a caller for. Every request has it as an extension, unless anybody may make the call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// A user, `host NAME`, or `root on NAME`.
-    pub who: String,
+    pub name: String,
     pub role: Role,
     pub scope: Scope,
 }
 
 /// An extension of the requests of a browser: its login.
 #[derive(Debug, Clone)]
-pub struct Browser {
+pub struct BrowserLogin {
     pub id: TokenId,
     pub login: Login,
 }
 
-impl Browser {
+impl BrowserLogin {
     /// The cookie with one half of the login's secret.
-    pub fn cookie(id: &TokenId) -> String {
+    pub fn cookie_name(id: &TokenId) -> String {
         format!("plasmavmc-{id}")
     }
 }
 
 /// An extension of the answer to a call that may change something, and has only read this time.
 #[derive(Debug, Clone, Copy)]
-pub struct OnlyRead;
+pub struct ReadOnlyMarker;
 
 /// The VMs that the caller sees.
 pub fn scope_of<T>(request: &tonic::Request<T>) -> Scope {
@@ -54,30 +54,30 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn of<T>(request: &tonic::Request<T>) -> Self {
+    pub fn from_request<T>(request: &tonic::Request<T>) -> Self {
         let identity = request.extensions().get::<Identity>();
         Self {
             role: identity.map_or(Role::Viewer, |identity| identity.role),
-            ..Self::within(timeout_of(request.metadata()).map_or(LONGEST, answer_within))
+            ..Self::admin_with_timeout(parse_grpc_timeout(request.metadata()).map_or(MAX_TIMEOUT, response_timeout))
         }
     }
 
     /// An admin that waits this long.
-    pub fn within(span: Duration) -> Self {
+    pub fn admin_with_timeout(timeout: Duration) -> Self {
         Self {
-            deadline: Instant::now() + span.min(LONGEST),
+            deadline: Instant::now() + timeout.min(MAX_TIMEOUT),
             role: Role::Admin,
         }
     }
 }
 
 /// The caller gives up at its own deadline, and a response that reports the progress must arrive before that.
-fn answer_within(timeout: Duration) -> Duration {
-    timeout.saturating_sub(ON_THE_WAY.min(timeout / 10))
+fn response_timeout(timeout: Duration) -> Duration {
+    timeout.saturating_sub(RESPONSE_MARGIN.min(timeout / 10))
 }
 
 /// A valid timeout has at most eight digits and a unit; anything else is ignored.
-fn timeout_of(metadata: &MetadataMap) -> Option<Duration> {
+fn parse_grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 {
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn an_answer_comes_before_its_caller_gives_up() {
         let check = |timeout_ms, expected_ms| {
-            let within = answer_within(Duration::from_millis(timeout_ms));
+            let within = response_timeout(Duration::from_millis(timeout_ms));
             assert_eq!(within, Duration::from_millis(expected_ms), "{timeout_ms} ms");
         };
         check(0, 0);
@@ -116,7 +116,7 @@ mod tests {
         let read = |text: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", text.parse().unwrap());
-            timeout_of(&metadata)
+            parse_grpc_timeout(&metadata)
         };
         assert_eq!(read("10S"), Some(Duration::from_secs(10)));
         assert_eq!(read("250m"), Some(Duration::from_millis(250)));

@@ -12,81 +12,81 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use plasmavmc_core::networks::exposed::Target as Exposed;
+use plasmavmc_core::networks::exposed::ForwardTarget as Exposed;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
-use plasmavmc_store::peers::Server;
+use plasmavmc_store::peers::NodeRpcClient;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::console::{Owner, find_owner, no_connection, open_stream, owner, sent};
+use crate::console::{VmLocation, forward_input, locate_cached, locate_vm, no_connection, open_stream};
 use crate::error::ApiError;
 use crate::{Backend, Member, console};
 
 /// The most bytes in one message.
-pub const PIECE_BYTES: usize = 64 * 1024;
+pub const CHUNK_BYTES: usize = 64 * 1024;
 /// How many messages wait for a client that is slow.
-pub const QUEUE: usize = 4;
+pub const QUEUE_DEPTH: usize = 4;
 /// How long a guest may accept no data. Until it does, this server may not notice that the client has gone.
-pub const TAKEN_WITHIN: Duration = Duration::from_secs(600);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub type Output = BoxStream<'static, Result<ConnectResponse, Status>>;
+pub type ConnectOutputStream = BoxStream<'static, Result<ConnectResponse, Status>>;
 
 /// What a client connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Target {
+pub enum ConnectTarget {
     Port(u16),
     Screen,
 }
 
 /// Connects to a guest, wherever it runs.
-pub async fn anywhere(
-    place: Arc<Member>,
+pub async fn open(
+    member: Arc<Member>,
     backend: &Backend,
     mut input: Streaming<ConnectRequest>,
-) -> Result<Output, ApiError> {
+) -> Result<ConnectOutputStream, ApiError> {
     let permit = backend.console_permit()?;
-    let (first, _) = first_of(&mut input).await?;
-    let owner = find_owner(&place, backend, &first.id, no_connection).await?;
-    let vm = owner.vm;
+    let (first, _) = first_message(&mut input).await?;
+    let location = locate_vm(&member, backend, &first.id, no_connection).await?;
+    let vm = location.vm;
     let id = vm.to_string();
-    let input = sent(ConnectRequest { id, ..first }, input);
-    let call = |mut server: Server| async move { server.connect(input).await };
-    let output = open_stream(&place, Some(permit), owner, no_connection, call).await?;
-    Ok(backend.while_seen(vm, output))
+    let input = forward_input(ConnectRequest { id, ..first }, input);
+    let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
+    let output = open_stream(&member, Some(permit), location, no_connection, call).await?;
+    Ok(backend.while_visible(vm, output))
 }
 
 /// Connects a client of an exposed port to a guest, wherever it runs. This server's own data is enough to find it, so
 /// this works without a quorum. If the guest has just moved, the connection fails, and the next one finds it.
-pub async fn exposed(
-    place: &Member,
+pub async fn open_exposed(
+    member: &Member,
     client: Option<SocketAddr>,
     exposed: Exposed,
     input: ReceiverStream<ConnectRequest>,
-) -> Result<Output, ApiError> {
+) -> Result<ConnectOutputStream, ApiError> {
     let first = ConnectRequest {
         id: exposed.vm.to_string(),
         target: Some(connect_request::Target::Port(exposed.port.get().into())),
         data: Vec::new(),
     };
-    let owner = Owner {
+    let location = VmLocation {
         client,
-        ..owner(&place.backend, &first.id, no_connection)?
+        ..locate_cached(&member.backend, &first.id, no_connection)?
     };
     let input = stream::iter([first]).chain(input);
-    let call = |mut server: Server| async move { server.connect(input).await };
-    open_stream(place, None, owner, no_connection, call).await
+    let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
+    open_stream(member, None, location, no_connection, call).await
 }
 
 /// The first message, and the target that it names.
-pub async fn first_of(input: &mut Streaming<ConnectRequest>) -> Result<(ConnectRequest, Target), ApiError> {
-    let first = console::first_of(input, |first| &first.id).await?;
+pub async fn first_message(input: &mut Streaming<ConnectRequest>) -> Result<(ConnectRequest, ConnectTarget), ApiError> {
+    let first = console::first_message(input, |first| &first.id).await?;
     let port = match first.target {
-        Some(connect_request::Target::Screen(true)) => return Ok((first, Target::Screen)),
+        Some(connect_request::Target::Screen(true)) => return Ok((first, ConnectTarget::Screen)),
         Some(connect_request::Target::Port(port)) => port,
         Some(connect_request::Target::Screen(false)) | None => 0,
     };
     match u16::try_from(port) {
-        Ok(port) if port > 0 => Ok((first, Target::Port(port))),
+        Ok(port) if port > 0 => Ok((first, ConnectTarget::Port(port))),
         _ => Err(ApiError::Field {
             field: "port".to_owned(),
             problem: format!("must be between 1 and 65535, not {port}"),

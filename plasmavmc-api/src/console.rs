@@ -10,9 +10,9 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use plasmavmc_proto::api::{ConsoleInput, ConsoleOutput};
-use plasmavmc_store::peers::Server;
+use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_store::task;
-use plasmavmc_types::{HostId, PowerWanted, VmId};
+use plasmavmc_types::{DesiredPower, HostId, VmId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
@@ -20,87 +20,95 @@ use tonic::{Response, Status, Streaming};
 use crate::Member;
 use crate::backend::Backend;
 use crate::error::ApiError;
-use crate::shares::Share;
+use crate::permits::ClientPermit;
 
 /// How long a client may take to name its VM.
-const FIRST_WITHIN: Duration = Duration::from_secs(10);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the current data; after that, the server uses what it has.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the host may take to answer. It may have to wait for a guest that is still booting.
-const PEER_WITHIN: Duration = Duration::from_secs(15);
+const PEER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The text before the reason in [`ApiError::NoConsole`] and [`ApiError::NoConnection`].
-const NOW: &str = " now: ";
+const REASON_SEPARATOR: &str = " now: ";
 
-pub type Output = BoxStream<'static, Result<ConsoleOutput, Status>>;
+pub type ConsoleOutputStream = BoxStream<'static, Result<ConsoleOutput, Status>>;
 /// Makes an error from the name of a VM and the reason.
-type Refuse = fn(vm: &str, why: &str) -> ApiError;
+type MakeError = fn(vm: &str, why: &str) -> ApiError;
 
 /// The console of a VM, wherever it runs.
-pub async fn anywhere(
-    place: Arc<Member>,
+pub async fn open(
+    member: Arc<Member>,
     backend: &Backend,
     mut input: Streaming<ConsoleInput>,
-) -> Result<Output, ApiError> {
+) -> Result<ConsoleOutputStream, ApiError> {
     let permit = backend.console_permit()?;
-    let first = first_of(&mut input, |first| &first.id).await?;
-    let owner = find_owner(&place, backend, &first.id, no_console).await?;
-    let vm = owner.vm;
+    let first = first_message(&mut input, |first| &first.id).await?;
+    let location = locate_vm(&member, backend, &first.id, no_console).await?;
+    let vm = location.vm;
     let id = vm.to_string();
-    let input = sent(ConsoleInput { id, ..first }, input);
-    let call = |mut server: Server| async move { server.console(input).await };
-    let output = open_stream(&place, Some(permit), owner, no_console, call).await?;
-    Ok(backend.while_seen(vm, output))
+    let input = forward_input(ConsoleInput { id, ..first }, input);
+    let call = |mut server: NodeRpcClient| async move { server.console(input).await };
+    let output = open_stream(&member, Some(permit), location, no_console, call).await?;
+    Ok(backend.while_visible(vm, output))
 }
 
 /// Finds the VM that a client names. Without a quorum, only VMs on this host are found: operators need access to them,
 /// and that takes no other server.
-pub async fn find_owner(place: &Member, backend: &Backend, vm: &str, refuse: Refuse) -> Result<Owner, ApiError> {
-    let Err(error) = caught_up(backend).await else {
-        return owner(backend, vm, refuse);
+pub async fn locate_vm(
+    member: &Member,
+    backend: &Backend,
+    vm: &str,
+    make_error: MakeError,
+) -> Result<VmLocation, ApiError> {
+    let Err(error) = try_catch_up(backend).await else {
+        return locate_cached(backend, vm, make_error);
     };
-    let is_here = |owner: &Owner| owner.host == place.backend.host && place.local.runs(owner.vm);
-    owner(backend, vm, refuse).ok().filter(is_here).ok_or(error)
+    let is_local = |location: &VmLocation| location.host == member.backend.host && member.local.runs_vm(location.vm);
+    locate_cached(backend, vm, make_error)
+        .ok()
+        .filter(is_local)
+        .ok_or(error)
 }
 
-async fn caught_up(backend: &Backend) -> Result<(), ApiError> {
-    let caught_up = tokio::time::timeout(CATCH_UP_WITHIN, backend.catch_up());
-    caught_up.await.unwrap_or(Err(ApiError::Behind(CATCH_UP_WITHIN)))
+async fn try_catch_up(backend: &Backend) -> Result<(), ApiError> {
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, backend.catch_up());
+    caught_up.await.unwrap_or(Err(ApiError::CacheBehind(CATCH_UP_TIMEOUT)))
 }
 
 /// Where a VM is.
-pub struct Owner {
+pub struct VmLocation {
     pub vm: VmId,
     pub host: HostId,
     /// The VM as the client named it.
-    pub called: String,
+    pub vm_ref: String,
     /// The name of the host.
-    pub name: String,
+    pub host_name: String,
     pub client: Option<SocketAddr>,
 }
 
 /// The VM that a client names, as far as this server knows.
-pub fn owner(backend: &Backend, vm: &str, refuse: Refuse) -> Result<Owner, ApiError> {
+pub fn locate_cached(backend: &Backend, vm: &str, make_error: MakeError) -> Result<VmLocation, ApiError> {
     backend.cache.read(|view| {
         let id = backend.find_vm(view, vm)?;
-        let known = view.vms.get(&id);
-        let is_wanted = known
+        let vm_view = view.vms.get(&id);
+        let should_run = vm_view
             .and_then(|vm| vm.record.as_ref())
-            .is_some_and(|record| record.value.power() == PowerWanted::On);
-        let is_gone = known
+            .is_some_and(|record| record.value.power() == DesiredPower::On);
+        let is_gone = vm_view
             .and_then(|vm| vm.status.as_ref())
             .is_none_or(|status| status.value.process.is_none());
-        if is_gone && !is_wanted {
-            return Err(refuse(vm, "the VM is stopped: start it first"));
+        if is_gone && !should_run {
+            return Err(make_error(vm, "the VM is stopped: start it first"));
         }
-        let placement = known.and_then(|vm| vm.placement.as_ref());
-        let placement = placement.ok_or_else(|| refuse(vm, "the VM is not placed on a host yet"))?;
+        let placement = vm_view.and_then(|vm| vm.placement.as_ref());
+        let placement = placement.ok_or_else(|| make_error(vm, "the VM is not placed on a host yet"))?;
         let host = placement.value.host;
-        Ok(Owner {
+        Ok(VmLocation {
             vm: id,
             host,
-            called: vm.to_owned(),
-            name: view.host_name(host),
+            vm_ref: vm.to_owned(),
+            host_name: view.host_name(host),
             client: backend.client,
         })
     })
@@ -114,12 +122,12 @@ pub fn no_console(vm: &str, why: &str) -> ApiError {
 }
 
 /// The first message of a client, which names a VM.
-pub async fn first_of<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result<T, ApiError> {
+pub async fn first_message<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result<T, ApiError> {
     let missing = || ApiError::Field {
         field: "id".to_owned(),
         problem: "is required: the first message must specify the VM".to_owned(),
     };
-    match tokio::time::timeout(FIRST_WITHIN, input.message()).await {
+    match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, input.message()).await {
         Ok(Ok(Some(first))) if !id(&first).is_empty() => Ok(first),
         _ => Err(missing()),
     }
@@ -127,40 +135,43 @@ pub async fn first_of<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result
 
 /// Calls the server of the VM's host. The output ends when this server stops.
 pub async fn open_stream<T, F>(
-    place: &Member,
-    permit: Option<Share>,
-    owner: Owner,
-    refuse: Refuse,
-    call: impl FnOnce(Server) -> F,
+    member: &Member,
+    permit: Option<ClientPermit>,
+    location: VmLocation,
+    make_error: MakeError,
+    call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<BoxStream<'static, Result<T, Status>>, ApiError>
 where
     T: Send + 'static,
     F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
 {
     let unreachable = |why: String| ApiError::HostUnreachable {
-        host: owner.name.clone(),
+        host: location.host_name.clone(),
         why,
     };
-    let output = match place.ask(owner.host, owner.client, PEER_WITHIN, call).await {
+    let output = match member
+        .call_host(location.host, location.client, PEER_TIMEOUT, call)
+        .await
+    {
         Ok(output) => output,
         Err(status) if status.code() == tonic::Code::FailedPrecondition => {
             // The host's message names the VM by its id. Use the name that the client gave instead.
-            let why = status.message().split_once(NOW).map(|(_, why)| why);
-            return Err(refuse(&owner.called, why.unwrap_or(status.message())));
+            let why = status.message().split_once(REASON_SEPARATOR).map(|(_, why)| why);
+            return Err(make_error(&location.vm_ref, why.unwrap_or(status.message())));
         }
         Err(status) if !status.details().is_empty() => return Err(status.into()),
         Err(status) => return Err(unreachable(status.message().to_owned())),
     };
-    Ok(passed_on(place, permit, output))
+    Ok(forward_output(member, permit, output))
 }
 
 /// What the host answers, until this server stops.
-pub fn passed_on<T: Send + 'static>(
-    place: &Member,
-    permit: Option<Share>,
+pub fn forward_output<T: Send + 'static>(
+    member: &Member,
+    permit: Option<ClientPermit>,
     output: Streaming<T>,
 ) -> BoxStream<'static, Result<T, Status>> {
-    let state = (output, permit, place.backend.stop.clone());
+    let state = (output, permit, member.backend.stop.clone());
     let output = stream::unfold(state, |(mut output, permit, stop)| async move {
         let message = tokio::select! {
             () = stop.cancelled() => Some(Err(Status::from(ApiError::Stopping))),
@@ -172,7 +183,7 @@ pub fn passed_on<T: Send + 'static>(
 }
 
 /// What the client sends, until it disconnects.
-pub fn sent<T: Send + 'static>(
+pub fn forward_input<T: Send + 'static>(
     first: T,
     mut input: impl Stream<Item = Result<T, Status>> + Send + Unpin + 'static,
 ) -> ReceiverStream<T> {
@@ -206,9 +217,9 @@ mod tests {
 
     #[test]
     fn the_reason_of_another_server_is_found_in_its_sentence() {
-        for refuse in [no_console, no_connection] {
-            let said = refuse("7f3c", "QEMU exited on the source host").to_string();
-            let why = said.split_once(NOW).map(|(_, why)| why);
+        for make_error in [no_console, no_connection] {
+            let said = make_error("7f3c", "QEMU exited on the source host").to_string();
+            let why = said.split_once(REASON_SEPARATOR).map(|(_, why)| why);
             assert_eq!(why, Some("QEMU exited on the source host"));
         }
     }

@@ -11,7 +11,7 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::WatchEventsRequest;
 use plasmavmc_proto::api::event_service_server::EventService;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Change, Changes, ChangesError, Entry, Key, task};
+use plasmavmc_store::{CacheChange, ChangeStream, ChangeStreamError, Entry, Key, task};
 use plasmavmc_types::{HostId, Role, VmId};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -21,30 +21,30 @@ use tonic::{Request, Response, Status};
 use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::seen::SeenVms;
-use crate::shares::Share;
+use crate::permits::ClientPermit;
+use crate::visibility::VisibleVms;
 use crate::{Api, find_host, history};
 
 /// How many events a slow client may lag behind.
-const QUEUE: usize = 1024;
+const QUEUE_DEPTH: usize = 1024;
 /// A client that reads nothing for this long counts as gone.
-const SEND_WITHIN: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ALL_CALLERS: &str = "*";
 
-type Outcome = Result<api::Event, Status>;
+type EventResult = Result<api::Event, Status>;
 
 pub(super) async fn watch(
     backend: Backend,
     request: WatchEventsRequest,
     role: Role,
-) -> Result<mpsc::Receiver<Outcome>, ApiError> {
+) -> Result<mpsc::Receiver<EventResult>, ApiError> {
     if !request.by.is_empty() && role < Role::Admin {
         return Err(Rejection::needs_admin("view the audit log".to_owned()).into());
     }
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;
-    let (asked, changes) = backend.cache.follow(|view| {
+    let (initial, changes) = backend.cache.read_and_subscribe(|view| {
         let vm = match request.vm.as_str() {
             "" => None,
             vm => Some(backend.find_vm(view, vm)?),
@@ -55,150 +55,170 @@ pub(super) async fn watch(
         };
         let calls = match request.by.as_str() {
             "" => Vec::new(),
-            _ => calls_after(view, request.from_revision),
+            _ => audit_changes_after(view, request.from_revision),
         };
-        Ok::<_, ApiError>((view.revision, vm, host, calls, SeenVms::now(&backend.scope, view)))
+        Ok::<_, ApiError>((
+            view.revision,
+            vm,
+            host,
+            calls,
+            VisibleVms::current(&backend.scope, view),
+        ))
     });
-    let (revision, vm, host, calls, seen) = asked?;
+    let (revision, vm, host, calls, visible_vms) = initial?;
     let past = match request.from_revision {
         0 => Vec::new(),
         _ if !request.by.is_empty() => calls,
-        from => history::between(&backend, from, revision).await?,
+        from => history::changes_between(&backend, from, revision).await?,
     };
-    let mut seen = seen.before(&past);
-    let (sender, receiver) = mpsc::channel(QUEUE);
-    let mut teller = Teller {
+    let mut visible_vms = visible_vms.rewind(&past);
+    let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
+    let mut streamer = EventStreamer {
         backend,
         vm,
         host,
-        by: request.by,
+        caller_filter: request.by,
         sees_callers: role >= Role::Admin,
         sender,
         permit,
     };
     // Changes contain whole specifications, so only their events wait for the client.
-    let past = teller.events(&past, &times_of_past(&past), &mut seen);
+    let past = streamer.events(&past, &historical_timestamps(&past), &mut visible_vms);
     let bytes = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
-    if !teller.permit.grow_for_answer(bytes) {
+    if !streamer.permit.try_grow_for_response(bytes) {
         return Err(ApiError::TooManyRequests);
     }
-    task::spawn(teller.run(past, changes, seen));
+    task::spawn(streamer.run(past, changes, visible_vms));
     Ok(receiver)
 }
 
 /// The stored calls that were written after this revision. The history of the store does not go back as far.
-fn calls_after(view: &ClusterView, from: u64) -> Vec<Change> {
+fn audit_changes_after(view: &ClusterView, from: u64) -> Vec<CacheChange> {
     let calls = view.audit.iter().filter(|(_, record)| record.revision > from);
-    let calls = calls.map(|(id, record)| Change {
+    let calls = calls.map(|(id, record)| CacheChange {
         revision: record.revision,
         key: Key::Audit(*id),
         before: None,
         after: Some(Entry::Audit(*id, record.value.clone())),
         is_unreadable: false,
     });
-    let mut calls: Vec<Change> = calls.collect();
+    let mut calls: Vec<CacheChange> = calls.collect();
     calls.sort_by_key(|call| call.revision);
     calls
 }
 
-struct Teller {
+struct EventStreamer {
     backend: Backend,
     vm: Option<VmId>,
     host: Option<HostId>,
     /// Only calls of this caller; empty: everything.
-    by: String,
+    caller_filter: String,
     sees_callers: bool,
-    sender: mpsc::Sender<Outcome>,
-    permit: Share,
+    sender: mpsc::Sender<EventResult>,
+    permit: ClientPermit,
 }
 
 /// The client has gone, or does not read.
-struct Gone;
+struct EventClientGone;
 
-impl Teller {
-    async fn run(self, past: Vec<api::Event>, changes: Changes, seen: SeenVms) {
+impl EventStreamer {
+    async fn run(self, past: Vec<api::Event>, changes: ChangeStream, visible_vms: VisibleVms) {
         let error = tokio::select! {
             () = self.sender.closed() => return,
             () = self.backend.stop.cancelled() => ApiError::Stopping,
-            ended = self.stream(past, changes, seen) => match ended {
+            ended = self.stream(past, changes, visible_vms) => match ended {
                 Ok(error) => error,
-                Err(Gone) => return,
+                Err(EventClientGone) => return,
             },
         };
         // A client that has disconnected needs no reason.
         let _ = self.sender.try_send(Err(error.into()));
     }
 
-    async fn stream(&self, past: Vec<api::Event>, mut changes: Changes, mut seen: SeenVms) -> Result<ApiError, Gone> {
-        self.tell(past).await?;
+    async fn stream(
+        &self,
+        past: Vec<api::Event>,
+        mut changes: ChangeStream,
+        mut visible_vms: VisibleVms,
+    ) -> Result<ApiError, EventClientGone> {
+        self.send(past).await?;
         loop {
             match changes.next().await {
                 Ok(batch) => {
                     let now_ms = wall_ms();
-                    let times: Vec<u64> = batch.iter().map(|change| at_ms(change).unwrap_or(now_ms)).collect();
-                    self.tell(self.events(&batch, &times, &mut seen)).await?;
+                    let times: Vec<u64> = batch
+                        .iter()
+                        .map(|change| timestamp_ms(change).unwrap_or(now_ms))
+                        .collect();
+                    self.send(self.events(&batch, &times, &mut visible_vms)).await?;
                 }
-                Err(ChangesError::Lagged { .. }) => return Ok(ApiError::FellBehind),
-                Err(ChangesError::Stopped) => return Ok(ApiError::Stopping),
+                Err(ChangeStreamError::Lagged { .. }) => return Ok(ApiError::FellBehind),
+                Err(ChangeStreamError::Stopped) => return Ok(ApiError::Stopping),
             }
         }
     }
 
-    fn events(&self, changes: &[Change], at_ms: &[u64], seen: &mut SeenVms) -> Vec<api::Event> {
+    fn events(&self, changes: &[CacheChange], at_ms: &[u64], visible_vms: &mut VisibleVms) -> Vec<api::Event> {
         self.backend.cache.read(|view| {
-            let (mut told, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
+            let (mut output, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
             for transaction in changes.chunk_by(|one, next| one.revision == next.revision) {
                 // All of it first: the operation that creates a VM may come before the VM.
-                transaction.iter().for_each(|change| seen.follow(change));
+                transaction.iter().for_each(|change| visible_vms.apply(change));
                 let timed = transaction.iter().zip(&mut times);
-                told.extend(timed.filter_map(|(change, at_ms)| self.event(view, change, *at_ms, seen)));
+                output.extend(timed.filter_map(|(change, at_ms)| self.event(view, change, *at_ms, visible_vms)));
             }
             // A client that resumes between two events of one transaction gets both, rather than neither.
-            for index in 1..told.len() {
-                if told[index - 1].revision == told[index].revision {
-                    told[index - 1].resume_from = told[index].revision.saturating_sub(1);
+            for index in 1..output.len() {
+                if output[index - 1].revision == output[index].revision {
+                    output[index - 1].resume_from = output[index].revision.saturating_sub(1);
                 }
             }
-            told
+            output
         })
     }
 
-    async fn tell(&self, events: Vec<api::Event>) -> Result<(), Gone> {
+    async fn send(&self, events: Vec<api::Event>) -> Result<(), EventClientGone> {
         for event in events {
             self.sender
-                .send_timeout(Ok(event), SEND_WITHIN)
+                .send_timeout(Ok(event), SEND_TIMEOUT)
                 .await
-                .map_err(|_| Gone)?;
+                .map_err(|_| EventClientGone)?;
         }
         Ok(())
     }
 
-    fn event(&self, view: &ClusterView, change: &Change, at_ms: u64, seen: &SeenVms) -> Option<api::Event> {
-        let event = events::of(view, change.told()?)?;
-        let is_meant = seen.has(event.vm)
+    fn event(
+        &self,
+        view: &ClusterView,
+        change: &CacheChange,
+        at_ms: u64,
+        visible_vms: &VisibleVms,
+    ) -> Option<api::Event> {
+        let event = events::from_change(view, change.typed()?)?;
+        let matches_filter = visible_vms.contains(event.vm)
             && self.vm.is_none_or(|vm| event.vm == Some(vm))
             && self.host.is_none_or(|host| event.host == Some(host));
-        let is_shown = match &event.by {
-            Some(by) => self.sees_callers && (["", ALL_CALLERS, by].contains(&self.by.as_str())),
-            None => self.by.is_empty(),
+        let is_shown = match &event.caller {
+            Some(by) => self.sees_callers && (["", ALL_CALLERS, by].contains(&self.caller_filter.as_str())),
+            None => self.caller_filter.is_empty(),
         };
-        (is_meant && is_shown).then(|| api::Event {
+        (matches_filter && is_shown).then(|| api::Event {
             revision: change.revision,
             resume_from: change.revision,
             at_ms,
             kind: event.kind.to_owned(),
             vm_id: event.vm.map(|vm| vm.to_string()).unwrap_or_default(),
-            vm_name: name_of(view, change, event.vm),
+            vm_name: vm_name(view, change, event.vm),
             host: event.host.map(|host| view.host_name(host)).unwrap_or_default(),
             text: event.text,
             operation: event.operation.map(|id| id.to_string()).unwrap_or_default(),
-            by: event.by.unwrap_or_default(),
+            by: event.caller.unwrap_or_default(),
         })
     }
 }
 
 /// The name of a VM. A deleted VM keeps its last name.
-fn name_of(view: &ClusterView, change: &Change, vm: Option<VmId>) -> String {
+fn vm_name(view: &ClusterView, change: &CacheChange, vm: Option<VmId>) -> String {
     let Some(vm) = vm else {
         return String::new();
     };
@@ -219,7 +239,7 @@ fn name_of(view: &ClusterView, change: &Change, vm: Option<VmId>) -> String {
 }
 
 /// When the change happened, if its value contains a time.
-fn at_ms(change: &Change) -> Option<u64> {
+fn timestamp_ms(change: &CacheChange) -> Option<u64> {
     let written = match (&change.before, &change.after) {
         (None, Some(Entry::VmRecord(_, record))) => record.created_at_ms(),
         (_, Some(Entry::Operation(_, operation) | Entry::Job(_, operation))) => operation.updated_at_ms,
@@ -238,11 +258,11 @@ fn is_same_state(before: Option<&Entry>, after: &plasmavmc_types::VmStatus) -> b
 
 /// When each of these changes happened, in order. A change without a time of its own gets that of the change before it,
 /// which may belong to the same transaction: the store records no time.
-fn times_of_past(changes: &[Change]) -> Vec<u64> {
-    let first = changes.iter().find_map(at_ms).unwrap_or_else(wall_ms);
+fn historical_timestamps(changes: &[CacheChange]) -> Vec<u64> {
+    let first = changes.iter().find_map(timestamp_ms).unwrap_or_else(wall_ms);
     let mut latest_ms = first;
     let times = changes.iter().map(|change| {
-        if let Some(at_ms) = at_ms(change) {
+        if let Some(at_ms) = timestamp_ms(change) {
             latest_ms = at_ms;
         }
         latest_ms
@@ -252,14 +272,14 @@ fn times_of_past(changes: &[Change]) -> Vec<u64> {
 
 #[tonic::async_trait]
 impl EventService for Api {
-    type WatchEventsStream = BoxStream<'static, Outcome>;
+    type WatchEventsStream = BoxStream<'static, EventResult>;
 
     async fn watch_events(
         &self,
         request: Request<WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let role = Caller::of(&request).role;
-        let backend = self.backend(&request)?.called_by(request.remote_addr());
+        let role = Caller::from_request(&request).role;
+        let backend = self.backend(&request)?.with_client(request.remote_addr());
         let events = watch(backend, request.into_inner(), role).await?;
         Ok(Response::new(ReceiverStream::new(events).boxed()))
     }
@@ -272,8 +292,8 @@ mod tests {
 
     use super::*;
 
-    fn change(revision: u64, after: Entry) -> Change {
-        Change {
+    fn change(revision: u64, after: Entry) -> CacheChange {
+        CacheChange {
             revision,
             key: after.key(),
             before: None,
@@ -299,6 +319,6 @@ mod tests {
             change(revision, Entry::Decision(DecisionId { at_ms, salt: 0 }, decision))
         };
         let changes = [placed(1), decided(2, 5_000), placed(2), decided(3, 7_000), placed(4)];
-        assert_eq!(times_of_past(&changes), [5_000, 5_000, 5_000, 7_000, 7_000]);
+        assert_eq!(historical_timestamps(&changes), [5_000, 5_000, 5_000, 7_000, 7_000]);
     }
 }

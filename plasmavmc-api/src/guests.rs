@@ -15,41 +15,41 @@ use plasmavmc_proto::api::{
     Operation, PatchGuestsRequest, ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest,
     RepairGuestResponse, WriteGuestFileRequest, WriteGuestFileResponse, patch_guests_request,
 };
-use plasmavmc_store::peers::Server;
-use plasmavmc_types::{Checks, RebootPolicy};
+use plasmavmc_store::peers::NodeRpcClient;
+use plasmavmc_types::{RebootPolicy, Validator};
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::console::{Owner, find_owner, first_of, no_connection, passed_on, sent};
+use crate::console::{VmLocation, first_message, forward_input, forward_output, locate_vm, no_connection};
 use crate::error::ApiError;
-use crate::workflow_call::{Answer, Call, select};
+use crate::workflow_call::{OperationResponse, WorkflowCall, select_vms};
 use crate::{Api, Member};
 
-pub type Output<T> = BoxStream<'static, Result<T, Status>>;
+pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// How long the server of the VM's host may take to begin its answer.
-const PEER_WITHIN: Duration = Duration::from_secs(60);
+const PEER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a repair, which may install plasmavmc-agent and take it back.
-const REPAIR_WITHIN: Duration = Duration::from_secs(280);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(280);
 /// For a whole file that is sent to the host. Both ends give up much sooner if nothing moves.
-const FILE_WITHIN: Duration = Duration::from_secs(4 * 3600);
+const FILE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// Calls the server of the VM's host, and returns its answer as it is, with its reason.
 pub(super) async fn forward<T, F>(
-    place: &Member,
-    owner: &Owner,
-    within: Duration,
-    call: impl FnOnce(Server) -> F,
+    member: &Member,
+    location: &VmLocation,
+    timeout: Duration,
+    call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<T, Status>
 where
     F: Future<Output = Result<Response<T>, Status>> + Send,
 {
     let unreachable = |why: &str| ApiError::HostUnreachable {
-        host: owner.name.clone(),
+        host: location.host_name.clone(),
         why: why.to_owned(),
     };
-    place
-        .ask(owner.host, owner.client, within, call)
+    member
+        .call_host(location.host, location.client, timeout, call)
         .await
         .map_err(|status| {
             // Only answers of a server have details. One of an older version does not know the call.
@@ -66,12 +66,12 @@ where
 /// Answers a call on the host of the VM that the request names.
 macro_rules! on_its_host {
     ($self:ident, $request:ident, $call:ident, $within:ident) => {{
-        let (place, backend) = ($self.place()?, $self.backend(&$request)?);
+        let (member, backend) = ($self.member()?, $self.backend(&$request)?);
         let mut request = $request.into_inner();
-        let owner = find_owner(&place, &backend, &request.id, no_connection).await?;
-        request.id = owner.vm.to_string();
-        let call = |mut server: Server| async move { server.$call(request).await };
-        let answer = forward(&place, &owner, $within, call).await?;
+        let location = locate_vm(&member, &backend, &request.id, no_connection).await?;
+        request.id = location.vm.to_string();
+        let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
+        let answer = forward(&member, &location, $within, call).await?;
         Ok(Response::new(answer))
     }};
 }
@@ -79,15 +79,19 @@ macro_rules! on_its_host {
 /// The same for an answer that is a stream.
 macro_rules! streamed_from_its_host {
     ($self:ident, $request:ident, $call:ident) => {{
-        let (place, backend) = ($self.place()?, $self.backend(&$request)?);
-        let backend = backend.called_by($request.remote_addr());
+        let (member, backend) = ($self.member()?, $self.backend(&$request)?);
+        let backend = backend.with_client($request.remote_addr());
         let permit = backend.console_permit()?;
         let mut request = $request.into_inner();
-        let owner = find_owner(&place, &backend, &request.id, no_connection).await?;
-        request.id = owner.vm.to_string();
-        let call = |mut server: Server| async move { server.$call(request).await };
-        let output = passed_on(&place, Some(permit), forward(&place, &owner, PEER_WITHIN, call).await?);
-        Ok(Response::new(backend.while_seen(owner.vm, output)))
+        let location = locate_vm(&member, &backend, &request.id, no_connection).await?;
+        request.id = location.vm.to_string();
+        let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
+        let output = forward_output(
+            &member,
+            Some(permit),
+            forward(&member, &location, PEER_TIMEOUT, call).await?,
+        );
+        Ok(Response::new(backend.while_visible(location.vm, output)))
     }};
 }
 
@@ -98,21 +102,21 @@ impl GuestService for Api {
     }
 
     async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
-        on_its_host!(self, request, check_guest, PEER_WITHIN)
+        on_its_host!(self, request, check_guest, PEER_TIMEOUT)
     }
 
     async fn repair_guest(
         &self,
         request: Request<RepairGuestRequest>,
     ) -> Result<Response<RepairGuestResponse>, Status> {
-        on_its_host!(self, request, repair_guest, REPAIR_WITHIN)
+        on_its_host!(self, request, repair_guest, REPAIR_TIMEOUT)
     }
 
     async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
-        on_its_host!(self, request, describe_guest, PEER_WITHIN)
+        on_its_host!(self, request, describe_guest, PEER_TIMEOUT)
     }
 
-    type ExecInGuestStream = Output<ExecInGuestResponse>;
+    type ExecInGuestStream = ResponseStream<ExecInGuestResponse>;
 
     async fn exec_in_guest(
         &self,
@@ -121,7 +125,7 @@ impl GuestService for Api {
         streamed_from_its_host!(self, request, exec_in_guest)
     }
 
-    type ReadGuestFileStream = Output<ReadGuestFileResponse>;
+    type ReadGuestFileStream = ResponseStream<ReadGuestFileResponse>;
 
     async fn read_guest_file(
         &self,
@@ -134,19 +138,19 @@ impl GuestService for Api {
         &self,
         request: Request<Streaming<WriteGuestFileRequest>>,
     ) -> Result<Response<WriteGuestFileResponse>, Status> {
-        let (place, backend) = (self.place()?, self.backend(&request)?);
-        let backend = backend.called_by(request.remote_addr());
+        let (member, backend) = (self.member()?, self.backend(&request)?);
+        let backend = backend.with_client(request.remote_addr());
         let _permit = backend.console_permit()?;
         let mut input = request.into_inner();
-        let mut first = first_of(&mut input, |first| &first.id).await?;
-        let owner = find_owner(&place, &backend, &first.id, no_connection).await?;
-        first.id = owner.vm.to_string();
-        let input = backend.while_seen(owner.vm, input.boxed());
-        let (input, failure) = until_failure(input);
-        let input = sent(first, input);
-        let call = |mut server: Server| async move { server.write_guest_file(input).await };
+        let mut first = first_message(&mut input, |first| &first.id).await?;
+        let location = locate_vm(&member, &backend, &first.id, no_connection).await?;
+        first.id = location.vm.to_string();
+        let input = backend.while_visible(location.vm, input.boxed());
+        let (input, failure) = split_error(input);
+        let input = forward_input(first, input);
+        let call = |mut server: NodeRpcClient| async move { server.write_guest_file(input).await };
         tokio::select! {
-            written = forward(&place, &owner, FILE_WITHIN, call) => Ok(Response::new(written?)),
+            written = forward(&member, &location, FILE_TIMEOUT, call) => Ok(Response::new(written?)),
             Ok(status) = failure => Err(status),
         }
     }
@@ -154,12 +158,12 @@ impl GuestService for Api {
 
 const MAX_PARALLEL: u32 = 32;
 
-async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> Answer {
+async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> OperationResponse {
     use patch_guests_request::Reboot;
-    let call = Call::new(api, "PatchGuests", request, |it| (&mut it.request_id, &mut it.wait))?;
+    let call = WorkflowCall::new(api, "PatchGuests", request, |it| (&mut it.request_id, &mut it.wait))?;
     let request = &call.request;
     call.begin(|items, view, _| {
-        let mut checks = Checks::of("request");
+        let mut checks = Validator::new("request");
         checks.require_range("parallel", request.parallel, 0..=MAX_PARALLEL);
         let options = checks.finish(PatchOptions {
             is_dry_run: request.dry_run,
@@ -174,7 +178,7 @@ async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> An
         })?;
         Ok(plans::patch(
             items,
-            select(&call.backend, view, &request.vms, &request.labels)?,
+            select_vms(&call.backend, view, &request.vms, &request.labels)?,
             options,
         ))
     })
@@ -182,7 +186,7 @@ async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> An
 }
 
 /// Reports the first error of a stream separately. The stream then stalls, because its end would complete a file.
-fn until_failure<T: Send + 'static>(input: Output<T>) -> (Output<T>, oneshot::Receiver<Status>) {
+fn split_error<T: Send + 'static>(input: ResponseStream<T>) -> (ResponseStream<T>, oneshot::Receiver<Status>) {
     let (report, failure) = oneshot::channel();
     let messages = stream::unfold((input, report), |(mut input, report)| async move {
         match input.next().await? {
@@ -205,7 +209,7 @@ mod tests {
 
     #[test]
     fn an_upload_that_breaks_off_does_not_look_complete() {
-        let (mut input, mut failure) = until_failure(stream::iter([Ok(1), Err(Status::aborted("gone"))]).boxed());
+        let (mut input, mut failure) = split_error(stream::iter([Ok(1), Err(Status::aborted("gone"))]).boxed());
         assert!(matches!(input.next().now_or_never(), Some(Some(Ok(1)))));
         assert!(input.next().now_or_never().is_none());
         assert_eq!(failure.try_recv().unwrap().message(), "gone");

@@ -15,9 +15,9 @@ use plasmavmc_proto::api::{
     ListImagesResponse, ListOffersRequest, ListOffersResponse, PullImageRequest,
 };
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::peers::Server;
+use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_store::{Key, Transaction};
-use plasmavmc_types::{DiskLocation, HostId, Image, ImageDigest, ImageName, Invalid, PoolName, Role, UserName};
+use plasmavmc_types::{DiskLocation, HostId, Image, ImageDigest, ImageName, PoolName, Role, UserName, ValidationError};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::backend::Backend;
@@ -26,10 +26,10 @@ use crate::error::ApiError;
 use crate::{Api, Member};
 
 /// The pool for images whose caller names none.
-pub const USUAL_POOL: &str = "default";
+pub const DEFAULT_POOL: &str = "default";
 const MAX_FILE_NAME_BYTES: usize = 255;
 /// How long a host may take to begin a pull.
-const PEER_WITHIN: Duration = Duration::from_secs(20);
+const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesResponse, ApiError> {
     if !stale {
@@ -38,17 +38,19 @@ pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesRes
     let images = backend.cache.read(|view| {
         let images = view.images.values();
         // For a moment, a copy gives away a disk of a VM that is cloned.
-        let images = images.filter(|image| !(backend.scope.is_limited() && image.value.name.is_copy()));
-        images.map(|image| shown(&backend.scope, view, &image.value)).collect()
+        let images = images.filter(|image| !(backend.scope.is_limited() && image.value.name.is_temporary()));
+        images
+            .map(|image| image_to_api(&backend.scope, view, &image.value))
+            .collect()
     });
     Ok(ListImagesResponse { images })
 }
 
 /// The image, with the VMs that have disks made from its file, or have it in a CD-ROM drive.
-fn shown(scope: &Scope, view: &ClusterView, image: &Image) -> api::Image {
+fn image_to_api(scope: &Scope, view: &ClusterView, image: &Image) -> api::Image {
     let file = image.digest.volume();
     let uses = |location: &DiskLocation| matches!(location, DiskLocation::Volume { volume, .. } if *volume == file);
-    let users = view.vm_records().filter(|record| scope.has(record.spec()));
+    let users = view.vm_records().filter(|record| scope.contains(record.spec()));
     let users = users.filter(|record| record.spec().locations().any(uses));
     let mut vms: Vec<String> = users.map(|record| record.spec().name.to_string()).collect();
     vms.sort();
@@ -71,46 +73,50 @@ fn shown(scope: &Scope, view: &ClusterView, image: &Image) -> api::Image {
 
 /// Pulls an image on this host, or on one that has the pool.
 pub(super) async fn pull(
-    place: &Member,
+    member: &Member,
     backend: &Backend,
     request: PullImageRequest,
 ) -> Result<api::Operation, ApiError> {
     backend.catch_up().await?;
     let pool = PoolName::new(if request.pool.is_empty() {
-        USUAL_POOL
+        DEFAULT_POOL
     } else {
         &request.pool
     })?;
-    let host = if place.local.has_pool(&pool) {
+    let host = if member.local.has_pool(&pool) {
         backend.host
     } else {
-        host_with(backend, &pool)?.1
+        host_with_pool(backend, &pool)?.1
     };
-    forward(place, host, |mut server| async move {
-        server.pull_image(backend.forwarded(request)).await
+    forward(member, host, |mut server| async move {
+        server.pull_image(backend.forwarded_request(request)).await
     })
     .await
 }
 
-async fn forward<F>(place: &Member, host: HostId, call: impl FnOnce(Server) -> F) -> Result<api::Operation, ApiError>
+async fn forward<F>(
+    member: &Member,
+    host: HostId,
+    call: impl FnOnce(NodeRpcClient) -> F,
+) -> Result<api::Operation, ApiError>
 where
     F: Future<Output = Result<Response<api::Operation>, Status>> + Send,
 {
-    let name = place.backend.cache.read(|view| view.host_name(host));
-    place
-        .ask(host, None, PEER_WITHIN, call)
+    let name = member.backend.cache.read(|view| view.host_name(host));
+    member
+        .call_host(host, None, PEER_TIMEOUT, call)
         .await
-        .map_err(|status| ApiError::of_host(&name, status))
+        .map_err(|status| ApiError::from_host_status(&name, status))
 }
 
 /// What pulling an image will bring, as far as it is known before.
 #[derive(Debug, Clone, Default)]
-pub struct Expected {
+pub struct ExpectedImage {
     pub iso: bool,
     pub user: Option<UserName>,
 }
 
-impl Expected {
+impl ExpectedImage {
     /// Stands in for the image while requests are checked. Disks of any size can be made from it.
     pub fn placeholder(self, name: ImageName, source: String) -> Image {
         Image {
@@ -128,14 +134,14 @@ impl Expected {
 }
 
 /// Refuses what [`pull`] would refuse.
-pub(super) fn expected(place: &Member, role: Role, request: PullImageRequest) -> Result<Expected, ApiError> {
-    refuse_url(role, &request.url)?;
-    place.local.expected_image(&with_right_to_replace(role, request))
+pub(super) fn preview_pull(member: &Member, role: Role, request: PullImageRequest) -> Result<ExpectedImage, ApiError> {
+    check_url(role, &request.url)?;
+    member.local.expected_image(&with_replace_permission(role, request))
 }
 
 /// Lets admins replace any image with the one that a publisher offers under its name. Others only get newer versions of
 /// it. The server that has the pool does not know who asks, so the request says it.
-fn with_right_to_replace(role: Role, mut request: PullImageRequest) -> PullImageRequest {
+fn with_replace_permission(role: Role, mut request: PullImageRequest) -> PullImageRequest {
     if request.url.is_empty() {
         request.replace = role >= Role::Admin;
     }
@@ -144,15 +150,15 @@ fn with_right_to_replace(role: Role, mut request: PullImageRequest) -> PullImage
 
 /// An image that is replaced is deleted, which only an admin may do. That the new one has the same source proves
 /// nothing: the client says what the source of a file is.
-pub fn refuse_replacing(view: &ClusterView, role: Role, name: &str, replace: bool) -> Result<(), ApiError> {
-    let is_known = || view.images.keys().any(|known| known.as_str() == name);
+pub fn check_may_replace(view: &ClusterView, role: Role, name: &str, replace: bool) -> Result<(), ApiError> {
+    let is_known = || view.images.keys().any(|existing| existing.as_str() == name);
     match role < Role::Admin && (replace || is_known()) {
         true => Err(Rejection::needs_admin(format!("replace image {name}")).into()),
         false => Ok(()),
     }
 }
 
-pub(super) fn refuse_deleting(role: Role, name: &str) -> Result<(), ApiError> {
+pub(super) fn check_may_delete(role: Role, name: &str) -> Result<(), ApiError> {
     if role < Role::Admin {
         return Err(Rejection::needs_admin(format!("delete image {name}")).into());
     }
@@ -160,10 +166,10 @@ pub(super) fn refuse_deleting(role: Role, name: &str) -> Result<(), ApiError> {
 }
 
 /// The name for a new image. The cluster would delete one that is named like the temporary image of a clone.
-pub fn new_name(name: &str) -> Result<ImageName, Invalid> {
+pub fn parse_new_name(name: &str) -> Result<ImageName, ValidationError> {
     let name = ImageName::new(name)?;
-    match name.copied_by() {
-        Some(_) => Err(Invalid::whole(
+    match name.clone_item() {
+        Some(_) => Err(ValidationError::new(
             "image name",
             "is reserved for the temporary images of clones",
         )),
@@ -172,7 +178,7 @@ pub fn new_name(name: &str) -> Result<ImageName, Invalid> {
 }
 
 /// A host reaches more than its users do: services of its own machine, and networks that they are not in.
-fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
+fn check_url(role: Role, url: &str) -> Result<(), ApiError> {
     if role < Role::Admin && !url.is_empty() {
         return Err(Rejection::needs_admin("download an image from a custom URL".to_owned()).into());
     }
@@ -191,7 +197,7 @@ fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
 
 /// The client names the file that it sends. `apply` and later pulls trust an image whose source is their address, so a
 /// name must not pass for one.
-pub fn refuse_file_name(name: &str) -> Result<(), ApiError> {
+pub fn check_file_name(name: &str) -> Result<(), ApiError> {
     if name.len() <= MAX_FILE_NAME_BYTES && !name.contains(|c: char| c == '/' || c.is_control()) {
         return Ok(());
     }
@@ -201,18 +207,20 @@ pub fn refuse_file_name(name: &str) -> Result<(), ApiError> {
     })
 }
 
-pub fn is_from_elsewhere(view: &ClusterView, name: &ImageName, source: &str) -> bool {
-    view.images.get(name).is_some_and(|known| known.value.source != source)
+pub fn has_other_source(view: &ClusterView, name: &ImageName, source: &str) -> bool {
+    view.images
+        .get(name)
+        .is_some_and(|existing| existing.value.source != source)
 }
 
 /// A host that is alive and has the pool.
-pub fn host_with(backend: &Backend, pool: &PoolName) -> Result<(String, HostId), ApiError> {
-    let found = backend.look(|view, heard| {
+pub fn host_with_pool(backend: &Backend, pool: &PoolName) -> Result<(String, HostId), ApiError> {
+    let found = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let timings = view.timings();
         let hosts = view.hosts.iter().filter(|(id, _)| **id != backend.host);
         let mut hosts = hosts.filter_map(|(id, host)| Some((id, host.record.as_ref()?, host.heartbeat.as_ref()?)));
         let (_, record, _) = hosts.find(|(id, _, heartbeat)| {
-            heartbeat.value.facts.pools.contains(pool) && !heard.is_doubtful(**id, &timings)
+            heartbeat.value.facts.pools.contains(pool) && !heartbeat_ages.is_suspect(**id, &timings)
         })?;
         Some((record.value.name().to_string(), record.value.id()))
     });
@@ -224,10 +232,10 @@ pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError
     let image = ImageName::new(name).map_err(|_| unknown())?;
     backend
         .change(|view| {
-            let known = view.images.get(&image).ok_or_else(unknown)?;
+            let existing = view.images.get(&image).ok_or_else(unknown)?;
             let key = Key::Image(image.clone());
-            let write = Transaction::new().expect(key.clone(), known.revision).delete(key);
-            Ok(Some(drop_image(view, write, &known.value, wall_ms())))
+            let write = Transaction::new().expect(key.clone(), existing.revision).delete(key);
+            Ok(Some(drop_image(view, write, &existing.value, wall_ms())))
         })
         .await
 }
@@ -241,25 +249,25 @@ impl ImageService for Api {
     }
 
     async fn list_offers(&self, _: Request<ListOffersRequest>) -> Result<Response<ListOffersResponse>, Status> {
-        let offers = self.place()?.local.image_offers()?;
+        let offers = self.member()?.local.image_catalogue()?;
         Ok(Response::new(ListOffersResponse { offers }))
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<api::Operation>, Status> {
-        let role = Caller::of(&request).role;
-        refuse_url(role, &request.get_ref().url)?;
+        let role = Caller::from_request(&request).role;
+        check_url(role, &request.get_ref().url)?;
         let backend = self.backend(&request)?;
-        let request = with_right_to_replace(role, request.into_inner());
-        Ok(Response::new(pull(&*self.place()?, &backend, request).await?))
+        let request = with_replace_permission(role, request.into_inner());
+        Ok(Response::new(pull(&*self.member()?, &backend, request).await?))
     }
 
     async fn import_image(
         &self,
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<api::Operation>, Status> {
-        let role = Caller::of(&request).role;
+        let role = Caller::from_request(&request).role;
         Ok(Response::new(
-            self.place()?
+            self.member()?
                 .local
                 .import_image(&self.backend(&request)?, role, request.into_inner())
                 .await?,
@@ -267,19 +275,19 @@ impl ImageService for Api {
     }
 
     async fn create_image(&self, request: Request<CreateImageRequest>) -> Result<Response<api::Operation>, Status> {
-        let (place, role) = (self.place()?, Caller::of(&request).role);
+        let (member, role) = (self.member()?, Caller::from_request(&request).role);
         let backend = self.backend(&request)?;
         let mut request = request.into_inner();
-        place.backend.catch_up().await?;
-        let may_replace = |view: &ClusterView| refuse_replacing(view, role, &request.name, request.replace);
-        place.backend.cache.read(may_replace)?;
+        member.backend.catch_up().await?;
+        let may_replace = |view: &ClusterView| check_may_replace(view, role, &request.name, request.replace);
+        member.backend.cache.read(may_replace)?;
         // The server that has the disk does not know who asks, so it gets the id of a VM that the caller sees.
         request.vm = backend
             .cache
             .read(|view| backend.find_vm(view, &request.vm))?
             .to_string();
-        new_name(&request.name).map_err(ApiError::from)?;
-        let created = create::anywhere(&place, &backend, request).await?;
+        parse_new_name(&request.name).map_err(ApiError::from)?;
+        let created = create::dispatch(&member, &backend, request).await?;
         Ok(Response::new(created))
     }
 
@@ -287,7 +295,7 @@ impl ImageService for Api {
         &self,
         request: Request<DeleteImageRequest>,
     ) -> Result<Response<DeleteImageResponse>, Status> {
-        refuse_deleting(Caller::of(&request).role, &request.get_ref().name)?;
+        check_may_delete(Caller::from_request(&request).role, &request.get_ref().name)?;
         delete(&self.backend(&request)?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteImageResponse {}))
     }
@@ -302,35 +310,35 @@ mod tests {
     #[test]
     fn an_operator_adds_images_and_neither_replaces_nor_deletes_those_of_others() {
         let mut view = ClusterView::default();
-        let known = samples::image();
-        view.put(Entry::from(known.clone()), 1);
+        let existing = samples::image();
+        view.put(Entry::from(existing.clone()), 1);
         for role in [Role::Operator, Role::Admin] {
             let is_admin = role == Role::Admin;
-            let replacing = |name: &str, replace| refuse_replacing(&view, role, name, replace).is_ok();
+            let replacing = |name: &str, replace| check_may_replace(&view, role, name, replace).is_ok();
             assert!(replacing("new", false));
             assert_eq!(replacing("new", true), is_admin);
-            assert_eq!(replacing(known.name.as_str(), false), is_admin);
-            assert_eq!(refuse_deleting(role, known.name.as_str()).is_ok(), is_admin);
-            assert_eq!(refuse_deleting(role, "copy-1f").is_ok(), role == Role::Admin);
-            assert_eq!(refuse_url(role, "http://169.254.169.254/").is_ok(), is_admin);
-            assert_eq!(refuse_url(role, ""), Ok(()));
-            assert!(refuse_url(role, "https://ann:secret@example.org/x").is_err());
+            assert_eq!(replacing(existing.name.as_str(), false), is_admin);
+            assert_eq!(check_may_delete(role, existing.name.as_str()).is_ok(), is_admin);
+            assert_eq!(check_may_delete(role, "copy-1f").is_ok(), role == Role::Admin);
+            assert_eq!(check_url(role, "http://169.254.169.254/").is_ok(), is_admin);
+            assert_eq!(check_url(role, ""), Ok(()));
+            assert!(check_url(role, "https://ann:secret@example.org/x").is_err());
             // Only an admin's pull from a publisher replaces an image that came from elsewhere.
             let asked = PullImageRequest {
                 replace: !is_admin,
                 ..PullImageRequest::default()
             };
-            assert_eq!(with_right_to_replace(role, asked).replace, is_admin);
+            assert_eq!(with_replace_permission(role, asked).replace, is_admin);
         }
-        assert!(is_from_elsewhere(&view, &known.name, "https://example.org/other"));
-        assert!(!is_from_elsewhere(&view, &known.name, &known.source));
+        assert!(has_other_source(&view, &existing.name, "https://example.org/other"));
+        assert!(!has_other_source(&view, &existing.name, &existing.source));
     }
 
     #[test]
     fn the_name_of_an_uploaded_file_is_short_and_cannot_pass_for_an_address() {
-        assert_eq!(refuse_file_name("débian 12.qcow2"), Ok(()));
+        assert_eq!(check_file_name("débian 12.qcow2"), Ok(()));
         for name in ["https://example.org/debian.qcow2", "a\x1b[2J", &"a".repeat(256)] {
-            assert!(refuse_file_name(name).is_err(), "{name}");
+            assert!(check_file_name(name).is_err(), "{name}");
         }
     }
 }

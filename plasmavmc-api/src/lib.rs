@@ -4,9 +4,9 @@
 //! ```text
 //!   error       every refusal, and the one table to gRPC;  one_line: text from callers, made fit to print
 //!   backend     the store, its cache, limits, and the VMs that the caller sees;  caller: how long the caller waits
-//!   seen        which VMs a caller saw when, for streams
+//!   visibility  which VMs a caller saw when, for streams
 //!   requests    a repeated request gets the same answer as the first
-//!   numbers     which vmid a new VM gets
+//!   vmids       which vmid a new VM gets
 //!   show        what clients see of VMs, hosts and operations
 //!   history     what changed between two revisions, for streams that resume
 //!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
@@ -40,26 +40,26 @@ pub mod hosts;
 pub mod images;
 mod local;
 pub mod networks;
-mod numbers;
 pub mod one_line;
 pub mod operations;
-#[cfg(any(test, feature = "testing"))]
-pub mod played;
+pub mod permits;
 pub mod requests;
-mod seen;
-pub mod shares;
 pub mod show;
+#[cfg(any(test, feature = "testing"))]
+pub mod simulated;
 mod snapshots;
 pub mod telemetry;
 pub mod transfer;
 pub mod upgrade;
+mod visibility;
+mod vmids;
 pub mod vms;
 pub mod volumes;
 mod workflow_call;
 pub mod workflows;
 
 use plasmavmc_store::peers;
-use plasmavmc_store::peers::Server;
+use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_types::Requester;
 use std::fmt;
 use std::net::SocketAddr;
@@ -78,25 +78,25 @@ use tonic::Request;
 use plasmavmc_store::CommitLatency;
 
 pub use backend::Backend;
-pub use error::{ApiError, BrowserError, ClusterError, DOMAIN, TokenError};
+pub use error::{ApiError, BrowserLoginError, ClusterError, DOMAIN, TokenError};
 pub use local::LocalHost;
 
 /// This server as a member of a cluster.
 ///
 /// Its parts are behind a trait object. Otherwise the compiler walks through all of their types to prove that they are
 /// `Sync`, for a second at each call of the API, and that was half of the time that it takes to check this crate.
-pub struct Member(Box<dyn Deref<Target = MemberParts> + Send + Sync>);
+pub struct Member(Box<dyn Deref<Target = MemberInner> + Send + Sync>);
 
-impl From<MemberParts> for Member {
-    fn from(parts: MemberParts) -> Self {
+impl From<MemberInner> for Member {
+    fn from(parts: MemberInner) -> Self {
         Self(Box::new(Box::new(parts)))
     }
 }
 
 impl Deref for Member {
-    type Target = MemberParts;
+    type Target = MemberInner;
 
-    fn deref(&self) -> &MemberParts {
+    fn deref(&self) -> &MemberInner {
         &self.0
     }
 }
@@ -108,7 +108,7 @@ impl fmt::Debug for Member {
 }
 
 #[derive(Debug)]
-pub struct MemberParts {
+pub struct MemberInner {
     pub backend: Backend,
     pub node: Node,
     /// The service Node of this host.
@@ -124,34 +124,34 @@ pub struct MemberParts {
 impl Member {
     /// The fingerprint of the cluster's key. Not to be called while the cache is read: others take the two locks in the
     /// opposite order.
-    pub fn authority(&self) -> String {
-        self.keys.lock().shown().to_string()
+    pub fn ca_fingerprint(&self) -> String {
+        self.keys.lock().active().to_string()
     }
 
     /// Calls the service Node of a host, which may be this one, for a client.
-    pub async fn ask<T, F>(
+    pub async fn call_host<T, F>(
         &self,
         host: HostId,
         client: Option<SocketAddr>,
-        within: Duration,
-        call: impl FnOnce(Server) -> F,
+        timeout: Duration,
+        call: impl FnOnce(NodeRpcClient) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         if host == self.backend.host {
-            return peers::ask_locally(&self.node_service, client, within, call).await;
+            return peers::call_local(&self.node_service, client, timeout, call).await;
         }
         let address = self
             .backend
             .cache
             .read(|view| Some(peers::members(view).find(|(id, ..)| *id == host)?.2.clone()));
         let address = address.ok_or_else(|| Status::unavailable("the host has no cluster address"))?;
-        peers::ask(&self.tls.connects, &address, within, call).await
+        peers::call(&self.tls.client_config, &address, timeout, call).await
     }
 
     /// Where clients reach the servers, first this one.
-    pub fn servers(&self) -> Vec<Address> {
+    pub fn server_addresses(&self) -> Vec<Address> {
         self.backend.cache.read(|view| {
             let mut records: Vec<&HostRecord> = view.host_records().collect();
             records.sort_by_key(|record| record.id() != self.backend.host);
@@ -162,14 +162,14 @@ impl Member {
 
     /// One line that leads to this cluster, with a secret of a host or a person.
     pub fn invitation(&self, id: String, secret: Secret) -> Result<Invitation, ApiError> {
-        let servers = self.servers();
+        let servers = self.server_addresses();
         if servers.is_empty() {
             return Err(ApiError::Starting);
         }
         Ok(Invitation {
             id,
             secret,
-            authority: self.keys.shown().fingerprint(),
+            authority: self.keys.active().fingerprint(),
             servers,
         })
     }
@@ -179,18 +179,18 @@ impl Member {
 /// it, and must not report otherwise: clients then ask another server instead of giving up.
 #[derive(Debug, Clone)]
 pub enum Membership {
-    Outside,
+    NotJoined,
     Starting,
-    Inside(Arc<Member>),
+    Joined(Arc<Member>),
     Leaving,
 }
 
 impl Membership {
     /// The member, if this server is one.
-    pub fn place(&self) -> Result<&Arc<Member>, ApiError> {
+    pub fn member(&self) -> Result<&Arc<Member>, ApiError> {
         match self {
-            Membership::Inside(place) => Ok(place),
-            Membership::Outside => Err(ApiError::NotInACluster),
+            Membership::Joined(member) => Ok(member),
+            Membership::NotJoined => Err(ApiError::NotInACluster),
             Membership::Starting => Err(ApiError::Starting),
             Membership::Leaving => Err(ApiError::Stopping),
         }
@@ -200,38 +200,38 @@ impl Membership {
 /// The membership, as a value to watch.
 pub type MembershipWatch = watch::Receiver<Membership>;
 
-pub fn member_of(membership: &MembershipWatch) -> Result<Arc<Member>, ApiError> {
-    membership.borrow().place().cloned()
+pub fn current_member(membership: &MembershipWatch) -> Result<Arc<Member>, ApiError> {
+    membership.borrow().member().cloned()
 }
 
 /// The services of VMs, hosts, operations and events. Clones share everything.
 #[derive(Debug, Clone)]
 pub struct Api {
     membership: MembershipWatch,
-    passwords: crate::access::logins::Passwords,
+    passwords: crate::access::logins::PasswordChecker,
 }
 
 impl Api {
     pub fn new(membership: MembershipWatch) -> Self {
         Self {
             membership,
-            passwords: crate::access::logins::Passwords::default(),
+            passwords: crate::access::logins::PasswordChecker::default(),
         }
     }
 
-    fn place(&self) -> Result<Arc<Member>, ApiError> {
-        member_of(&self.membership)
+    fn member(&self) -> Result<Arc<Member>, ApiError> {
+        current_member(&self.membership)
     }
 
     /// What this request works with. It finds only the VMs that the caller sees.
     fn backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
-        let backend = self.place()?.backend.clone();
+        let backend = self.member()?.backend.clone();
         let identity = request.extensions().get::<caller::Identity>();
         let requester = identity.map(|identity| Requester {
-            name: identity.who.clone(),
+            name: identity.name.clone(),
             role: identity.role,
         });
-        Ok(backend.seen_by(caller::scope_of(request)).requested_by(requester))
+        Ok(backend.with_scope(caller::scope_of(request)).with_requester(requester))
     }
 }
 

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use plasmavmc_proto::api;
-use plasmavmc_types::{Backup, PoolName, Repository, Role, Saved, VmId};
+use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmId};
 use tonic::Streaming;
 
-use crate::images::Expected;
+use crate::images::ExpectedImage;
 use crate::{ApiError, Backend};
 
 /// A trait, so that the API does not depend on QEMU, pools or the backup program.
 #[tonic::async_trait]
 pub trait LocalHost: std::fmt::Debug + Send + Sync {
     /// Whether the QEMU of a VM is on this host.
-    fn runs(&self, vm: VmId) -> bool;
+    fn runs_vm(&self, vm: VmId) -> bool;
     fn latest_telemetry(&self, vm: VmId) -> Option<api::agent::Telemetry>;
     /// Of all VMs on this host, with their names.
     fn all_telemetry(&self) -> Vec<(String, api::agent::Telemetry)>;
@@ -22,9 +22,9 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
     /// With the certificates and the proxy of this host. `None`: the URL is not valid.
     fn http_client(&self, url: &str, timeout: Duration) -> Option<ureq::Agent>;
     fn has_pool(&self, pool: &PoolName) -> bool;
-    fn image_offers(&self) -> Result<Vec<api::Offer>, ApiError>;
+    fn image_catalogue(&self) -> Result<Vec<api::Offer>, ApiError>;
     /// Refuses what a pull would refuse, as far as this host can tell.
-    fn expected_image(&self, request: &api::PullImageRequest) -> Result<Expected, ApiError>;
+    fn expected_image(&self, request: &api::PullImageRequest) -> Result<ExpectedImage, ApiError>;
     async fn import_image(
         &self,
         backend: &Backend,
@@ -34,6 +34,6 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError>;
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError>;
     /// All of a backup except the content of its disks.
-    async fn describe_backup(&self, repository: &Repository, id: String) -> Result<Saved, ApiError>;
+    async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError>;
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError>;
 }

@@ -2,7 +2,7 @@
 
 /// The text on one line, without control characters for terminals. It is shortened in its middle, since the remedy
 /// stands at the end.
-pub fn one_line(text: &str, most_bytes: usize) -> String {
+pub fn one_line(text: &str, max_bytes: usize) -> String {
     let mut line = String::new();
     for letter in text.chars() {
         match letter.is_control() {
@@ -10,18 +10,18 @@ pub fn one_line(text: &str, most_bytes: usize) -> String {
             false => line.push(letter),
         }
     }
-    if line.len() <= most_bytes {
+    if line.len() <= max_bytes {
         return line;
     }
-    let half = most_bytes / 2 - CUT.len();
+    let half = max_bytes / 2 - ELLIPSIS.len();
     let (head, tail) = (
         line.floor_char_boundary(half),
         line.ceil_char_boundary(line.len() - half),
     );
-    [&line[..head], CUT, &line[tail..]].concat()
+    [&line[..head], ELLIPSIS, &line[tail..]].concat()
 }
 
-const CUT: &str = " [...] ";
+const ELLIPSIS: &str = " [...] ";
 
 #[cfg(test)]
 mod tests {
@@ -34,7 +34,7 @@ mod tests {
     fn what_a_caller_sent_forges_no_line_and_fills_no_header() {
         assert_eq!(one_line("a\nb\u{1b}[31m ä", 100), "a\\nb\\u{1b}[31m ä");
         let cut = one_line(&"ä".repeat(1000), 101);
-        assert!(cut.len() <= 101 && cut.contains(CUT), "{cut}");
+        assert!(cut.len() <= 101 && cut.contains(ELLIPSIS), "{cut}");
         let long = format!("web\nERROR {}", "x".repeat(1 << 20));
         let status = Status::from(ApiError::VmNotFound(long));
         assert!(status.message().len() <= 1024 && !status.message().contains('\n'));

@@ -25,24 +25,24 @@ use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::{Api, show};
 
-const PAGE: u32 = 500;
+const MAX_PAGE_SIZE: u32 = 500;
 /// How many changes of one operation a slow client may lag behind.
-const QUEUE: usize = 16;
+const QUEUE_DEPTH: usize = 16;
 /// How long a caller waits for the end of an operation that it cancelled.
-const ENDS_WITHIN: Duration = Duration::from_secs(3);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn parse(text: &str) -> Result<OperationId, ApiError> {
+fn parse_id(text: &str) -> Result<OperationId, ApiError> {
     text.parse()
-        .map_err(|invalid: plasmavmc_types::Invalid| ApiError::Field {
+        .map_err(|invalid: plasmavmc_types::ValidationError| ApiError::Field {
             field: "id".to_owned(),
             problem: invalid.to_string(),
         })
 }
 
 pub(super) async fn get(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
-    let id = parse(id)?;
+    let id = parse_id(id)?;
     backend.catch_up().await?;
-    shown(backend, id)
+    get_cached(backend, id)
 }
 
 pub(super) async fn list(
@@ -50,14 +50,14 @@ pub(super) async fn list(
     request: ListOperationsRequest,
 ) -> Result<ListOperationsResponse, ApiError> {
     backend.catch_up().await?;
-    known(backend, &request)
+    list_cached(backend, &request)
 }
 
 /// The operations that this server knows of.
-pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListOperationsResponse, ApiError> {
+pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result<ListOperationsResponse, ApiError> {
     let size = match request.page_size {
-        0 => PAGE,
-        size => size.min(PAGE),
+        0 => MAX_PAGE_SIZE,
+        size => size.min(MAX_PAGE_SIZE),
     };
     let before = match request.page_token.as_str() {
         "" => None,
@@ -68,19 +68,19 @@ pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListO
             "" => None,
             vm => Some(backend.find_vm(view, vm)?),
         };
-        let is_wanted = |operation: &&Operation| {
-            (request.include_ended || !operation.is_ended())
-                && before.is_none_or(|before| position(operation) < before)
+        let matches_filter = |operation: &&Operation| {
+            (request.include_ended || !operation.is_finished())
+                && before.is_none_or(|before| sort_key(operation) < before)
                 && (vm.is_none() || operation.vm() == vm)
-                && backend.scope.lists(view, operation)
+                && backend.scope.can_list(view, operation)
         };
         let mut operations: Vec<&Operation> = view
             .operations
             .values()
             .map(|stored| &stored.value)
-            .filter(is_wanted)
+            .filter(matches_filter)
             .collect();
-        operations.sort_by_key(|operation| std::cmp::Reverse(position(operation)));
+        operations.sort_by_key(|operation| std::cmp::Reverse(sort_key(operation)));
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let next_page_token = match operations.len() > size {
             true => operations
@@ -101,7 +101,7 @@ pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListO
 }
 
 /// Pages are sorted by this, newest first.
-fn position(operation: &Operation) -> (u64, OperationId) {
+fn sort_key(operation: &Operation) -> (u64, OperationId) {
     (operation.created_at_ms, operation.id)
 }
 
@@ -116,7 +116,7 @@ fn for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> a
 }
 
 /// An operation as this server knows it now.
-pub fn shown(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
+pub fn get_cached(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
     find(backend, id).map(|(_, operation)| operation)
 }
 
@@ -131,15 +131,15 @@ fn parse_page_token(token: &str) -> Result<(u64, OperationId), ApiError> {
 }
 
 pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
-    let id = parse(id)?;
+    let id = parse_id(id)?;
     let cancels = backend.change(|view| {
         let operation = view.operations.get(&id);
-        let operation = operation.filter(|operation| backend.scope.follows(view, &operation.value));
+        let operation = operation.filter(|operation| backend.scope.can_watch(view, &operation.value));
         let operation = operation.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
-        if operation.value.is_ended() || operation.value.cancel_requested {
+        if operation.value.is_finished() || operation.value.cancel_requested {
             return Ok(None);
         }
-        if operation.value.vm().is_none() && !backend.scope.lists(view, &operation.value) {
+        if operation.value.vm().is_none() && !backend.scope.can_list(view, &operation.value) {
             return Err(Rejection::needs_full_view("cancel other users' operations").into());
         }
         let is_upgrade = operation
@@ -153,52 +153,57 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))
     });
     failpoint::CANCEL.around(cancels).await?;
-    ended_soon(backend, id).await
+    wait_after_cancel(backend, id).await
 }
 
 /// The controller ends the operation at once, and reports what happened to the VM. Without a controller, the operation
 /// is returned as it is.
-async fn ended_soon(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
-    let ended = backend.wait_for(|view| match newer(backend, view, id, 0) {
+async fn wait_after_cancel(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
+    let ended = backend.wait_for(|view| match changed_since(backend, view, id, 0) {
         Some(Some((_, operation))) if operation.state() < api::operation::State::Done => None,
         _ => Some(()),
     });
     // An operation that takes longer is returned as it is.
-    let _ = timeout(ENDS_WITHIN, ended).await;
-    shown(backend, id)
+    let _ = timeout(CANCEL_TIMEOUT, ended).await;
+    get_cached(backend, id)
 }
 
-type Outcome = Result<api::Operation, Status>;
+type OperationUpdate = Result<api::Operation, Status>;
 
-pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<Outcome>, ApiError> {
-    let id = parse(id)?;
+pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<OperationUpdate>, ApiError> {
+    let id = parse_id(id)?;
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;
     let first = find(&backend, id)?;
-    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     task::spawn(async move {
         let _permit = permit;
         tokio::select! {
             () = sender.closed() => {}
-            () = follow(&backend, id, first, &sender) => {}
+            () = stream_updates(&backend, id, first, &sender) => {}
         }
     });
     Ok(receiver)
 }
 
 fn find(backend: &Backend, id: OperationId) -> Result<(u64, api::Operation), ApiError> {
-    let found = backend.cache.read(|view| newer(backend, view, id, 0));
+    let found = backend.cache.read(|view| changed_since(backend, view, id, 0));
     found
         .unwrap_or(None)
         .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
 }
 
 /// The operation if it changed after a revision; the inner `None` means that it is gone.
-fn newer(backend: &Backend, view: &ClusterView, id: OperationId, after: u64) -> Option<Option<(u64, api::Operation)>> {
+fn changed_since(
+    backend: &Backend,
+    view: &ClusterView,
+    id: OperationId,
+    after: u64,
+) -> Option<Option<(u64, api::Operation)>> {
     match view
         .operations
         .get(&id)
-        .filter(|stored| backend.scope.follows(view, &stored.value))
+        .filter(|stored| backend.scope.can_watch(view, &stored.value))
     {
         None => Some(None),
         Some(stored) => (stored.revision > after).then(|| {
@@ -212,14 +217,22 @@ fn newer(backend: &Backend, view: &ClusterView, id: OperationId, after: u64) -> 
     }
 }
 
-async fn follow(backend: &Backend, id: OperationId, first: (u64, api::Operation), sender: &mpsc::Sender<Outcome>) {
+async fn stream_updates(
+    backend: &Backend,
+    id: OperationId,
+    first: (u64, api::Operation),
+    sender: &mpsc::Sender<OperationUpdate>,
+) {
     let (mut revision, mut operation) = first;
     loop {
         let has_ended = operation.state() >= api::operation::State::Done;
         if sender.send(Ok(operation)).await.is_err() || has_ended {
             return;
         }
-        let error = match backend.wait_for(|view| newer(backend, view, id, revision)).await {
+        let error = match backend
+            .wait_for(|view| changed_since(backend, view, id, revision))
+            .await
+        {
             Ok(Some(next)) => {
                 (revision, operation) = next;
                 continue;
@@ -259,13 +272,13 @@ impl OperationService for Api {
         ))
     }
 
-    type WatchOperationStream = BoxStream<'static, Outcome>;
+    type WatchOperationStream = BoxStream<'static, OperationUpdate>;
 
     async fn watch_operation(
         &self,
         request: Request<GetOperationRequest>,
     ) -> Result<Response<Self::WatchOperationStream>, Status> {
-        let backend = self.backend(&request)?.called_by(request.remote_addr());
+        let backend = self.backend(&request)?.with_client(request.remote_addr());
         let changes = watch(backend, &request.get_ref().id).await?;
         Ok(Response::new(ReceiverStream::new(changes).boxed()))
     }
@@ -275,7 +288,7 @@ impl OperationService for Api {
 pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
     let ended = backend.wait_for(|view| match view.operations.get(&id) {
         None => Some(Err(ApiError::OperationNotFound(id.to_string()))),
-        Some(stored) if stored.value.is_ended() => Some(Ok(stored.value.clone())),
+        Some(stored) if stored.value.is_finished() => Some(Ok(stored.value.clone())),
         Some(_) => None,
     });
     match timeout_at(caller.deadline, ended).await {
@@ -285,7 +298,7 @@ pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Cal
                 .cache
                 .read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
             let step = step.filter(|step| !step.is_empty());
-            Err(ApiError::StillUnderWay {
+            Err(ApiError::StillInProgress {
                 operation: id,
                 step: step.unwrap_or_else(|| "queued".to_owned()),
             })
@@ -294,7 +307,11 @@ pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Cal
 }
 
 /// Waits until an operation succeeds. If it ends otherwise, the waiting call fails with that error.
-pub(super) async fn wait_for_done(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
+pub(super) async fn wait_for_success(
+    backend: &Backend,
+    id: OperationId,
+    caller: Caller,
+) -> Result<Operation, ApiError> {
     let operation = wait_for_end(backend, id, caller).await?;
     match operation.state {
         OperationState::Failed(_) | OperationState::Cancelled => Err(ApiError::OperationEnded(Box::new(operation))),

@@ -4,7 +4,7 @@
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Entry, Request, Transaction};
+use plasmavmc_store::{Entry, RequestRecord, Transaction};
 use plasmavmc_types::{OperationId, RequestId, VmId};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -13,12 +13,12 @@ use crate::error::ApiError;
 
 /// A request that changes something.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct IdempotencyKey {
     id: Option<RequestId>,
     content_sha256: [u8; 32],
 }
 
-impl Asked {
+impl IdempotencyKey {
     /// `content` is the request without its id, and without fields that do not affect what is done.
     pub fn new(method: &str, id: &str, content: &impl Message) -> Result<Self, ApiError> {
         let id = match id {
@@ -39,14 +39,14 @@ impl Asked {
     }
 
     /// What the first request with this id did, if there was one.
-    pub fn answered(&self, view: &ClusterView, scope: &Scope) -> Result<Option<Request>, ApiError> {
+    pub fn previous_request(&self, view: &ClusterView, scope: &Scope) -> Result<Option<RequestRecord>, ApiError> {
         let Some(id) = &self.id else {
             return Ok(None);
         };
         let Some(first) = view.requests.get(id).map(|stored| &stored.value) else {
             return Ok(None);
         };
-        let is_seen = first.vm.is_none_or(|vm| scope.sees_or_saw(view, vm));
+        let is_seen = first.vm.is_none_or(|vm| scope.is_visible_or_removed(view, vm));
         if !is_seen || first.content_sha256 != self.content_sha256 {
             return Err(ApiError::RequestIdReused(id.to_string()));
         }
@@ -54,17 +54,22 @@ impl Asked {
     }
 
     /// The operation that the first request with this id began, if there was such a request.
-    pub fn operation(&self, view: &ClusterView, scope: &Scope) -> Result<Option<OperationId>, ApiError> {
-        let operation = |first: Request| first.operation.ok_or_else(|| ApiError::RequestOutlived(self.id()));
-        self.answered(view, scope)?.map(operation).transpose()
+    pub fn previous_operation(&self, view: &ClusterView, scope: &Scope) -> Result<Option<OperationId>, ApiError> {
+        let operation = |first: RequestRecord| first.operation.ok_or_else(|| ApiError::RequestVmDeleted(self.id()));
+        self.previous_request(view, scope)?.map(operation).transpose()
     }
 
     /// Records what this request does, in the same transaction.
-    pub fn note(&self, write: Transaction, vm: impl Into<Option<VmId>>, operation: Option<OperationId>) -> Transaction {
+    pub fn record(
+        &self,
+        write: Transaction,
+        vm: impl Into<Option<VmId>>,
+        operation: Option<OperationId>,
+    ) -> Transaction {
         let Some(id) = &self.id else {
             return write;
         };
-        let request = Request {
+        let request = RequestRecord {
             content_sha256: self.content_sha256,
             vm: vm.into(),
             operation,

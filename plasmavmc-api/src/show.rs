@@ -4,31 +4,31 @@ use std::collections::BTreeMap;
 
 use plasmavmc_core::failover::liveness::FENCE;
 use plasmavmc_core::migration::cpu::common_model;
-use plasmavmc_core::replicas::{Known, told};
-use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
+use plasmavmc_core::replicas::{ReplicaSet, describe};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api;
-use plasmavmc_store::clock::time_text;
+use plasmavmc_store::clock::format_time;
 use plasmavmc_types::{
-    AgentHealth, Decision, GuestPatch, HostFacts, HostId, HostMode, HostName, Network, NicNetwork, Operation,
-    OperationState, OperationStep, PatchPhase, PoolName, PowerWanted, Task, VmId, VmRecord, VmState, VmStatus,
+    AgentHealth, Decision, DesiredPower, GuestPatch, HostId, HostInfo, HostMode, HostName, Network, NicNetwork,
+    Operation, OperationState, OperationStep, PatchPhase, PoolName, Task, VmId, VmRecord, VmState, VmStatus,
     WorkAction, WorkItem,
 };
 
 /// A view, prepared for showing many of its VMs.
-pub struct Showing<'a> {
+pub struct VmPresenter<'a> {
     view: &'a ClusterView,
-    heard: &'a Heard,
+    heartbeat_ages: &'a HeartbeatAges,
     /// The latest operation of each VM: the running one, else the last one.
     operations: BTreeMap<VmId, &'a Operation>,
 }
 
-impl<'a> Showing<'a> {
-    pub fn new(view: &'a ClusterView, heard: &'a Heard) -> Self {
+impl<'a> VmPresenter<'a> {
+    pub fn new(view: &'a ClusterView, heartbeat_ages: &'a HeartbeatAges) -> Self {
         let mut operations: BTreeMap<VmId, &Operation> = BTreeMap::new();
         for operation in view.operations.values().map(|stored| &stored.value) {
-            let rank = |operation: &Operation| (!operation.is_ended(), operation.created_at_ms, operation.id);
+            let rank = |operation: &Operation| (!operation.is_finished(), operation.created_at_ms, operation.id);
             let Some((vm, _)) = operation.lifecycle() else { continue };
             let latest = operations.entry(vm).or_insert(operation);
             if rank(operation) > rank(latest) {
@@ -37,7 +37,7 @@ impl<'a> Showing<'a> {
         }
         Self {
             view,
-            heard,
+            heartbeat_ages,
             operations,
         }
     }
@@ -45,14 +45,14 @@ impl<'a> Showing<'a> {
     /// The VM, if there is one.
     pub fn vm(&self, id: VmId) -> Option<api::Vm> {
         let record = self.view.vms.get(&id)?.record.as_ref()?;
-        Some(self.vm_as(&record.value))
+        Some(self.vm_from_record(&record.value))
     }
 
     /// The VM with this record, whatever has changed since: callers get back what they wrote.
-    pub fn vm_as(&self, record: &VmRecord) -> api::Vm {
+    pub fn vm_from_record(&self, record: &VmRecord) -> api::Vm {
         let id = record.id();
         let vm = self.view.vms.get(&id);
-        let shown = visible::vm(self.view, self.heard, id);
+        let shown = visible::vm(self.view, self.heartbeat_ages, id);
         let placement = vm.and_then(|vm| vm.placement.as_ref()).map(|placement| placement.value);
         let status = vm.and_then(VmView::current_status).map(|status| &status.value);
         let operation = self.operations.get(&id).map(|operation| operation.id.to_string());
@@ -61,35 +61,40 @@ impl<'a> Showing<'a> {
             host: shown.host_name,
             reason: shown.reason,
             incarnation: placement.map_or(0, |placement| placement.incarnation.get()),
-            agent: agent_word(shown.agent).to_owned(),
-            last_heard_ms: shown.last_heard_ms.unwrap_or(0),
+            agent: agent_health_name(shown.agent).to_owned(),
+            heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),
             operation: operation.unwrap_or_default(),
             replication: self.replication(record),
-            ..with_status(with_record(record), status)
+            ..with_status(record_to_api(record), status)
         }
     }
 
     fn replication(&self, record: &VmRecord) -> Option<api::Replication> {
-        let Some(known) = Known::of(self.view, record.id()) else {
+        let Some(replica_set) = ReplicaSet::of(self.view, record.id()) else {
             return record.spec().is_replicated().then(|| api::Replication {
                 in_sync: Vec::new(),
                 summary: "not protected: the replica is created while the VM is running".to_owned(),
             });
         };
-        let there = known.copies.value.copies.keys().filter(|host| known.is_there(**host));
+        let in_sync = replica_set
+            .replicas
+            .value
+            .replicas
+            .keys()
+            .filter(|host| replica_set.is_in_sync(**host));
         Some(api::Replication {
-            in_sync: there.map(|host| self.view.host_name(*host)).collect(),
-            summary: told(&known, time_text),
+            in_sync: in_sync.map(|host| self.view.host_name(*host)).collect(),
+            summary: describe(&replica_set, format_time),
         })
     }
 }
 
-fn with_record(record: &VmRecord) -> api::Vm {
+fn record_to_api(record: &VmRecord) -> api::Vm {
     api::Vm {
         id: record.id().to_string(),
         name: record.spec().name.to_string(),
         vmid: record.number().get(),
-        power_on: record.power() == PowerWanted::On,
+        power_on: record.power() == DesiredPower::On,
         spec: Some(record.spec().into()),
         generation: record.generation().get(),
         deleting: record.is_deleted(),
@@ -125,7 +130,7 @@ fn with_status(vm: api::Vm, status: Option<&VmStatus>) -> api::Vm {
     }
 }
 
-const fn agent_word(agent: AgentHealth) -> &'static str {
+const fn agent_health_name(agent: AgentHealth) -> &'static str {
     match agent {
         AgentHealth::NotAsked => "not_asked",
         AgentHealth::Responding => "responding",
@@ -149,7 +154,7 @@ pub const fn vm_state(state: VmState) -> api::vm::State {
     }
 }
 
-fn progress_of(state: &OperationState) -> (api::operation::State, Option<api::OperationError>) {
+fn operation_state(state: &OperationState) -> (api::operation::State, Option<api::OperationError>) {
     match state {
         OperationState::Pending => (api::operation::State::Pending, None),
         OperationState::Running => (api::operation::State::Running, None),
@@ -168,7 +173,7 @@ fn progress_of(state: &OperationState) -> (api::operation::State, Option<api::Op
 
 /// A job, as the operation that clients follow.
 pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
-    let (state, error) = progress_of(&operation.state);
+    let (state, error) = operation_state(&operation.state);
     let parameters = match &operation.task {
         Task::Lifecycle { kind, .. } if kind.is_forced() => vec![("force", "true".to_owned())],
         Task::Lifecycle { .. } | Task::Workflow(_) => Vec::new(),
@@ -191,7 +196,7 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
     let parameters = parameters.into_iter().map(|(name, value)| (name.to_owned(), value));
     api::Operation {
         id: operation.id.to_string(),
-        kind: operation.task.word().to_owned(),
+        kind: operation.task.verb().to_owned(),
         vm_id,
         vm_name,
         image: operation.task.image().map(ToString::to_string).unwrap_or_default(),
@@ -218,7 +223,7 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
 }
 
 pub fn item(item: &WorkItem) -> api::OperationItem {
-    let (state, error) = progress_of(&item.state);
+    let (state, error) = operation_state(&item.state);
     let patch = match &item.action {
         WorkAction::Patch(GuestPatch { progress, .. }) if progress.phase == PatchPhase::Done => {
             Some(api::PatchResult {
@@ -231,7 +236,7 @@ pub fn item(item: &WorkItem) -> api::OperationItem {
     };
     api::OperationItem {
         subject: item.subject.clone(),
-        action: item.action.word().to_owned(),
+        action: item.action.verb().to_owned(),
         state: state.into(),
         result: item.result.clone(),
         error,
@@ -266,14 +271,14 @@ pub fn decision(decision: &Stored<Decision>) -> api::Decision {
 }
 
 /// The host, if it belongs to the cluster.
-pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> Option<api::Host> {
+pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> Option<api::Host> {
     let HostView {
         record,
         session,
         heartbeat,
     } = view.hosts.get(&id)?;
     let record = &record.as_ref()?.value;
-    let shown = visible::host(view, heard, id);
+    let shown = visible::host(view, heartbeat_ages, id);
     let has_vms = heartbeat
         .as_ref()
         .is_some_and(|heartbeat| heartbeat.value.usage.vms > 0);
@@ -285,7 +290,7 @@ pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> Option<api::Host> 
         HostState::Witness => api::host::State::Witness,
     };
     let mode = match record.mode() {
-        _ if shown.departs => api::host::Mode::ShuttingDown,
+        _ if shown.is_shutdown_planned => api::host::Mode::ShuttingDown,
         HostMode::Active => api::host::Mode::Active,
         HostMode::Draining => api::host::Mode::Draining,
         HostMode::Maintenance if has_vms && shown.state == HostState::Alive => api::host::Mode::Draining,
@@ -297,7 +302,7 @@ pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> Option<api::Host> 
         state: state.into(),
         mode: mode.into(),
         addresses: record.addresses().iter().map(ToString::to_string).collect(),
-        last_heard_ms: shown.last_heard_ms.unwrap_or(0),
+        heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),
         epoch: session.as_ref().map_or(0, |session| session.value.epoch.get()),
         ..api::Host::default()
     };
@@ -312,7 +317,7 @@ pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> Option<api::Host> 
             .facts
             .pools
             .iter()
-            .map(|pool| pool_on(record.name(), &heartbeat.facts, pool))
+            .map(|pool| host_pool(record.name(), &heartbeat.facts, pool))
             .collect();
         host.shared_pools = heartbeat.facts.shared_pools.iter().map(ToString::to_string).collect();
         host.bridges = heartbeat.facts.bridges.iter().map(ToString::to_string).collect();
@@ -339,20 +344,20 @@ fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::
     let mut decisions = view.decisions.values().rev().map(|decision| &decision.value);
     if let Some(fence) = decisions.find(|decision| decision.kind == FENCE && decision.host == Some(id)) {
         host.fenced_at_ms = fence.at_ms;
-        host.fenced_because = fence.text.clone();
+        host.fence_reason = fence.text.clone();
     }
     host
 }
 
-fn pool_on(host: &HostName, facts: &HostFacts, pool: &PoolName) -> api::Pool {
-    let place = facts.pool_places.get(pool);
+fn host_pool(host: &HostName, facts: &HostInfo, pool: &PoolName) -> api::Pool {
+    let usage = facts.pool_places.get(pool);
     api::Pool {
         name: pool.to_string(),
         host: host.to_string(),
         shared: facts.shared_pools.contains(pool),
-        directory: place.map_or_else(String::new, |place| place.directory.display().to_string()),
-        free_mb: place.map_or(0, |place| place.free_mb),
-        size_mb: place.map_or(0, |place| place.size_mb),
+        directory: usage.map_or_else(String::new, |usage| usage.directory.display().to_string()),
+        free_mb: usage.map_or(0, |usage| usage.free_mb),
+        size_mb: usage.map_or(0, |usage| usage.size_mb),
     }
 }
 
@@ -372,10 +377,13 @@ mod tests {
             session: Some(Stored::new(samples::session(1), 2)),
             heartbeat: Some(Stored::new(samples::heartbeat(1), 3)),
         };
-        let mut heard = Heard::default();
-        let off = host(&view, &heard, id).unwrap();
+        let mut heartbeat_ages = HeartbeatAges::default();
+        let off = host(&view, &heartbeat_ages, id).unwrap();
         assert_eq!((off.vms, off.mode()), (2, api::host::Mode::Maintenance));
-        heard.ago_ms.insert(id, 100);
-        assert_eq!(host(&view, &heard, id).unwrap().mode(), api::host::Mode::Draining);
+        heartbeat_ages.age_ms.insert(id, 100);
+        assert_eq!(
+            host(&view, &heartbeat_ages, id).unwrap().mode(),
+            api::host::Mode::Draining
+        );
     }
 }

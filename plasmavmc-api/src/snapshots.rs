@@ -13,16 +13,16 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::node::LayersRequest;
 use plasmavmc_store::peers;
-use plasmavmc_types::{Consistency, DiskWork, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
+use plasmavmc_types::{Consistency, DiskTask, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
 use tonic::{Request, Response, Status};
 
-use crate::backups::jobs::begin_for;
-use crate::backups::name_in;
-use crate::requests::Asked;
+use crate::backups::jobs::submit_for_vm;
+use crate::backups::parse_name;
+use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Member};
 
 const MAX_DESCRIPTION_BYTES: usize = 500;
-const HOST_WITHIN: Duration = Duration::from_secs(3);
+const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
     Some(Snapshot {
@@ -38,39 +38,40 @@ fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
 }
 
 /// The names of the hosts with disks of a VM that answer, each with the snapshots that it has.
-async fn holders(place: &Member, vm: VmId) -> Vec<(String, Vec<String>)> {
-    let hosts: Vec<_> = place.backend.cache.read(|view| {
-        let known = view.vms.get(&vm);
-        let has_copy = |host| {
-            known
-                .and_then(|vm| vm.copies.as_ref())
-                .is_some_and(|it| it.value.copies.contains_key(&host))
+async fn snapshots_by_host(member: &Member, vm: VmId) -> Vec<(String, Vec<String>)> {
+    let hosts: Vec<_> = member.backend.cache.read(|view| {
+        let vm_view = view.vms.get(&vm);
+        let has_replica = |host| {
+            vm_view
+                .and_then(|vm| vm.replicas.as_ref())
+                .is_some_and(|it| it.value.replicas.contains_key(&host))
         };
-        let hosts =
-            peers::hosts(view).filter(|(host, ..)| known.is_some_and(|vm| vm.concerns(*host)) || has_copy(*host));
+        let hosts = peers::hosts(view)
+            .filter(|(host, ..)| vm_view.is_some_and(|vm| vm.involves_host(*host)) || has_replica(*host));
         hosts
             .map(|(_, name, address)| (name.to_string(), address.clone()))
             .collect()
     });
-    let asks = hosts.into_iter().map(|(name, address)| async move {
+    let calls = hosts.into_iter().map(|(name, address)| async move {
         let request = LayersRequest { vm: vm.to_string() };
-        let call = |mut server: peers::Server| async move { server.list_layers(request).await };
+        let call = |mut server: peers::NodeRpcClient| async move { server.list_layers(request).await };
         Some((
             name,
-            peers::ask(&place.tls.connects, &address, HOST_WITHIN, call)
+            peers::call(&member.tls.client_config, &address, HOST_TIMEOUT, call)
                 .await
                 .ok()?
                 .snapshots,
         ))
     });
-    join_all(asks).await.into_iter().flatten().collect()
+    join_all(calls).await.into_iter().flatten().collect()
 }
 
 #[tonic::async_trait]
 impl SnapshotService for Api {
     async fn create_snapshot(&self, request: Request<CreateSnapshotRequest>) -> Result<Response<Operation>, Status> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
-        let asked = Asked::new("CreateSnapshot", &std::mem::take(&mut request.request_id), &request)?;
+        let idempotency_key =
+            IdempotencyKey::new("CreateSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         if request.description.len() > MAX_DESCRIPTION_BYTES {
             let (field, problem) = (
                 "description".to_owned(),
@@ -78,12 +79,12 @@ impl SnapshotService for Api {
             );
             return Err(ApiError::Field { field, problem }.into());
         }
-        let work = DiskWork::Snapshot {
-            snapshot: name_in("snapshot", &request.snapshot)?,
+        let work = DiskTask::Snapshot {
+            snapshot: parse_name("snapshot", &request.snapshot)?,
             description: request.description,
         };
         Ok(Response::new(
-            begin_for(&backend, (&asked, &request.id), |_| Ok(work.clone())).await?,
+            submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await?,
         ))
     }
 
@@ -100,14 +101,14 @@ impl SnapshotService for Api {
             mut snapshots,
             replaced,
             ..
-        } = backend.cache.read(|view| snapshots::of(view, vm));
+        } = backend.cache.read(|view| snapshots::restore_points(view, vm));
         snapshots.extend(replaced.as_ref().and_then(as_snapshot));
         let holders = if snapshots.is_empty() {
             Vec::new()
         } else {
-            holders(&*self.place()?, vm).await
+            snapshots_by_host(&*self.member()?, vm).await
         };
-        let shown = |snapshot: Snapshot| {
+        let to_api = |snapshot: Snapshot| {
             let name = snapshot.name.to_string();
             let hosts = holders.iter().filter(|(_, snapshots)| snapshots.contains(&name));
             api::Snapshot {
@@ -115,20 +116,21 @@ impl SnapshotService for Api {
                 name,
                 description: snapshot.description,
                 created_at_ms: snapshot.created_at_ms,
-                consistency: snapshot.consistency.word().to_owned(),
+                consistency: snapshot.consistency.as_str().to_owned(),
             }
         };
-        let snapshots = snapshots.into_iter().map(shown).collect();
+        let snapshots = snapshots.into_iter().map(to_api).collect();
         Ok(Response::new(ListSnapshotsResponse { snapshots }))
     }
 
     async fn revert_snapshot(&self, request: Request<RevertSnapshotRequest>) -> Result<Response<Operation>, Status> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
-        let asked = Asked::new("RevertSnapshot", &std::mem::take(&mut request.request_id), &request)?;
-        let snapshot = name_in("snapshot", &request.snapshot)?;
-        let work = DiskWork::Revert { snapshot };
+        let idempotency_key =
+            IdempotencyKey::new("RevertSnapshot", &std::mem::take(&mut request.request_id), &request)?;
+        let snapshot = parse_name("snapshot", &request.snapshot)?;
+        let work = DiskTask::Revert { snapshot };
         Ok(Response::new(
-            begin_for(&backend, (&asked, &request.id), |_| Ok(work.clone())).await?,
+            submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await?,
         ))
     }
 
@@ -137,17 +139,17 @@ impl SnapshotService for Api {
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let name = name_in("snapshot", &request.snapshot)?;
+        let name = parse_name("snapshot", &request.snapshot)?;
         let delete = |view: &ClusterView| {
             let vm = backend.find_vm(view, &request.id)?;
-            if snapshots::replaced(view, vm, &name).is_some() {
+            if snapshots::replaced_disks(view, vm, &name).is_some() {
                 return Ok((snapshots::edit(view, vm, |points| points.replaced = None), None));
             }
             let (index, _) = snapshots::find(view, vm, &name)?;
             let write = snapshots::edit(view, vm, |points| drop(points.snapshots.remove(index)));
-            Ok((write, snapshots::why_space_stays(view, vm, index)))
+            Ok((write, snapshots::retained_space_reason(view, vm, index)))
         };
-        let warning = backend.change_to(delete).await?.unwrap_or_default();
+        let warning = backend.change_returning(delete).await?.unwrap_or_default();
         Ok(Response::new(DeleteSnapshotResponse { warning }))
     }
 }

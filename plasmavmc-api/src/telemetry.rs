@@ -6,52 +6,48 @@ use futures::future::join_all;
 use plasmavmc_proto::api::agent::Telemetry;
 use plasmavmc_proto::api::{GetVmTelemetryRequest, VmUsages};
 use plasmavmc_proto::node::ListUsageRequest;
-use plasmavmc_store::peers::{Server, hosts};
+use plasmavmc_store::peers::{NodeRpcClient, hosts};
 use plasmavmc_types::HostId;
 use tonic::Code;
 
 use crate::Member;
 use crate::backend::Backend;
-use crate::console::find_owner;
+use crate::console::locate_vm;
 use crate::error::ApiError;
 
 /// The host answers from its memory.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reports of a VM, wherever it runs.
-pub async fn anywhere(
-    place: &Member,
-    backend: &Backend,
-    request: &GetVmTelemetryRequest,
-) -> Result<Telemetry, ApiError> {
+pub async fn fetch(member: &Member, backend: &Backend, request: &GetVmTelemetryRequest) -> Result<Telemetry, ApiError> {
     let vm = &request.id;
-    let owner = find_owner(place, backend, vm, no_telemetry).await?;
+    let owner = locate_vm(member, backend, vm, no_telemetry).await?;
     let unreachable = |why: &str| ApiError::HostUnreachable {
-        host: owner.name.clone(),
+        host: owner.host_name.clone(),
         why: why.to_owned(),
     };
     let id = owner.vm.to_string();
     let request = GetVmTelemetryRequest { id, ..*request };
-    let answer = place.ask(owner.host, owner.client, ANSWERS_WITHIN, |mut server| async move {
+    let answer = member.call_host(owner.host, owner.client, RESPONSE_TIMEOUT, |mut server| async move {
         server.get_vm_telemetry(request).await
     });
     answer.await.map_err(|status| match status.code() {
-        Code::FailedPrecondition => silent(vm),
+        Code::FailedPrecondition => agent_not_running(vm),
         _ => unreachable(status.message()),
     })
 }
 
 /// What the VMs use now, from all hosts that answer.
-pub async fn usages(place: &Member) -> VmUsages {
-    let hosts: Vec<HostId> = place
+pub async fn list_usage(member: &Member) -> VmUsages {
+    let hosts: Vec<HostId> = member
         .backend
         .cache
         .read(|view| hosts(view).map(|(host, ..)| host).collect());
-    let call = |mut server: Server| async move { server.list_usage(ListUsageRequest {}).await };
+    let call = |mut server: NodeRpcClient| async move { server.list_usage(ListUsageRequest {}).await };
     let answers = join_all(
         hosts
             .into_iter()
-            .map(|host| place.ask(host, None, ANSWERS_WITHIN, call)),
+            .map(|host| member.call_host(host, None, RESPONSE_TIMEOUT, call)),
     )
     .await;
     VmUsages {
@@ -59,7 +55,7 @@ pub async fn usages(place: &Member) -> VmUsages {
     }
 }
 
-pub fn silent(vm: &str) -> ApiError {
+pub fn agent_not_running(vm: &str) -> ApiError {
     let why = format!("plasmavmc-agent is not running in the guest yet; repair the guest of {vm} to install it");
     no_telemetry(vm, &why)
 }

@@ -26,9 +26,9 @@ use tonic_types::StatusExt;
 use crate::DOMAIN;
 use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::played::Played;
-use crate::requests::Asked;
-use crate::vms::act::{Order, act};
+use crate::requests::IdempotencyKey;
+use crate::simulated::Played;
+use crate::vms::action::{VmActionRequest, act};
 use crate::vms::create;
 
 const STOP: OperationKind = OperationKind::Stop { force: false };
@@ -37,7 +37,7 @@ const NOBODY: &str = "00000000-0000-4000-8000-00000000dead";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn patient() -> Caller {
-    Caller::within(PATIENCE)
+    Caller::admin_with_timeout(PATIENCE)
 }
 
 /// Checks that a call is refused with this code, this reason for programs, and these words in the remedy for people.
@@ -102,23 +102,23 @@ async fn running(cluster: &Played, name: &str) -> api::Vm {
     vm
 }
 
-fn anonymous() -> Asked {
-    Asked::new("Any", "", &()).unwrap()
+fn anonymous() -> IdempotencyKey {
+    IdempotencyKey::new("Any", "", &()).unwrap()
 }
 
 async fn order(cluster: &Played, vm: &str, kind: OperationKind) -> Result<api::Operation, ApiError> {
-    let order = Order::new(vm.to_owned(), kind, false, 0);
+    let order = VmActionRequest::new(vm.to_owned(), kind, false, 0);
     act(&cluster.backend, order, anonymous(), patient()).await
 }
 
 /// Like [`order`], but waits until it is done.
 async fn done(cluster: &Played, vm: &str, kind: OperationKind) -> api::Operation {
-    let order = Order::new(vm.to_owned(), kind, true, 0);
+    let order = VmActionRequest::new(vm.to_owned(), kind, true, 0);
     act(&cluster.backend, order, anonymous(), patient()).await.unwrap()
 }
 
 async fn delete(cluster: &Played, vm: &str, force: bool, generation: u64) -> Result<api::Operation, ApiError> {
-    let mut order = Order::new(vm.to_owned(), OperationKind::Delete, false, 0);
+    let mut order = VmActionRequest::new(vm.to_owned(), OperationKind::Delete, false, 0);
     order.force_delete = force;
     order.generation = generation;
     act(&cluster.backend, order, anonymous(), patient()).await

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::admission::Admitter;
+use plasmavmc_core::admission::AdmissionControl;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::snapshots::AtHome;
+use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::transfer_service_server::TransferService;
 use plasmavmc_proto::api::{ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
@@ -20,38 +20,52 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use crate::backups::refused;
+use crate::backups::rejection_error;
 use crate::backups::restore::new_record;
-use crate::vms::create::parse_new;
+use crate::vms::create::parse_new_vm;
 use crate::{Api, ApiError, Backend, find_host};
 
 /// A client may wait for another system to shut a VM down.
-pub const SILENT: Duration = Duration::from_secs(1800);
-const HOST_WITHIN: Duration = Duration::from_secs(20);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
+const HOST_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub type Output<T> = BoxStream<'static, Result<T, Status>>;
+pub type TransferStream<T> = BoxStream<'static, Result<T, Status>>;
 
-pub fn broke_off() -> ApiError {
-    refused(
+pub fn client_disconnected() -> ApiError {
+    rejection_error(
         Code::Aborted,
         "CLIENT_GONE",
         "the client disconnected or timed out".to_owned(),
     )
 }
 
-pub async fn next(input: &mut Streaming<ImportVmRequest>) -> Result<ImportVmRequest, ApiError> {
-    let message = timeout(SILENT, input.message()).await;
-    message.ok().and_then(Result::ok).flatten().ok_or_else(broke_off)
+pub async fn next_message(input: &mut Streaming<ImportVmRequest>) -> Result<ImportVmRequest, ApiError> {
+    let message = timeout(IDLE_TIMEOUT, input.message()).await;
+    message
+        .ok()
+        .and_then(Result::ok)
+        .flatten()
+        .ok_or_else(client_disconnected)
 }
 
 /// The VM that the first message of an import asks for.
-pub fn imported(view: &ClusterView, voters: usize, vm: VmId, first: &ImportVmRequest) -> Result<VmRecord, ApiError> {
-    let admitter = Admitter {
+pub fn admit_import(
+    view: &ClusterView,
+    voters: usize,
+    vm: VmId,
+    first: &ImportVmRequest,
+) -> Result<VmRecord, ApiError> {
+    let admitter = AdmissionControl {
         scope: &Scope::All,
         role: Role::Admin,
         voters,
     };
-    let (spec, number, _) = admitter.create(view, view, vm, parse_new(view, &first.vm.clone().unwrap_or_default())?)?;
+    let (spec, number, _) = admitter.create(
+        view,
+        view,
+        vm,
+        parse_new_vm(view, &first.vm.clone().unwrap_or_default())?,
+    )?;
     let unfit = spec
         .disks
         .iter()
@@ -66,7 +80,7 @@ pub fn imported(view: &ClusterView, voters: usize, vm: VmId, first: &ImportVmReq
     new_record(view, vm, spec, number)
 }
 
-pub fn id_in(first: &ImportVmRequest) -> Result<VmId, ApiError> {
+pub fn parse_vm_id(first: &ImportVmRequest) -> Result<VmId, ApiError> {
     first.uuid.parse().map_err(|_| ApiError::Field {
         field: "uuid".to_owned(),
         problem: format!("must be a UUID, not {:?}", first.uuid),
@@ -74,50 +88,50 @@ pub fn id_in(first: &ImportVmRequest) -> Result<VmId, ApiError> {
 }
 
 impl Api {
-    async fn stream_of<T: Send + 'static, F>(
+    async fn forward_stream<T: Send + 'static, F>(
         &self,
         host: HostId,
-        call: impl FnOnce(peers::Server) -> F,
-    ) -> Result<Response<Output<T>>, Status>
+        call: impl FnOnce(peers::NodeRpcClient) -> F,
+    ) -> Result<Response<TransferStream<T>>, Status>
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
     {
         Ok(Response::new(
-            self.place()?.ask(host, None, HOST_WITHIN, call).await?.boxed(),
+            self.member()?.call_host(host, None, HOST_TIMEOUT, call).await?.boxed(),
         ))
     }
 }
 
-fn host_of_import(backend: &Backend, first: &ImportVmRequest) -> Result<HostId, ApiError> {
+fn select_import_host(backend: &Backend, first: &ImportVmRequest) -> Result<HostId, ApiError> {
     let voters = *backend.voters.borrow();
-    backend.look(|view, heard| {
-        let record = imported(view, voters, id_in(first)?, first)?;
+    backend.read_with_heartbeats(|view, heartbeat_ages| {
+        let record = admit_import(view, voters, parse_vm_id(first)?, first)?;
         let only = (!first.host.is_empty())
             .then(|| find_host(view, &first.host))
             .transpose()?;
-        Ok(restored::host_for(view, heard, &record, only)?)
+        Ok(restored::choose_host(view, heartbeat_ages, &record, only)?)
     })
 }
 
 #[tonic::async_trait]
 impl TransferService for Api {
-    type ImportVmStream = Output<ImportVmResponse>;
-    type ExportVmStream = Output<ExportVmResponse>;
+    type ImportVmStream = TransferStream<ImportVmResponse>;
+    type ExportVmStream = TransferStream<ExportVmResponse>;
 
     async fn import_vm(
         &self,
         request: Request<Streaming<ImportVmRequest>>,
     ) -> Result<Response<Self::ImportVmStream>, Status> {
         let (backend, mut input) = (self.backend(&request)?, request.into_inner());
-        let mut first = next(&mut input).await?;
+        let mut first = next_message(&mut input).await?;
         if first.uuid.is_empty() {
             first.uuid = Uuid::new_v4().to_string();
         }
         backend.catch_up().await?;
-        let host = host_of_import(&backend, &first)?;
+        let host = select_import_host(&backend, &first)?;
         let messages = stream::iter([first]).chain(input.scan((), |(), message| ready(message.ok())));
-        self.stream_of(host, |mut server| async move {
-            server.import_vm(backend.forwarded(messages)).await
+        self.forward_stream(host, |mut server| async move {
+            server.import_vm(backend.forwarded_request(messages)).await
         })
         .await
     }
@@ -128,12 +142,12 @@ impl TransferService for Api {
         let (vm, host) = backend.cache.read(|view| {
             let vm = backend.find_vm(view, &request.get_ref().id)?;
             // Each export seals a layer, and none is merged until the last export has ended.
-            backend.scope.refuse_uncounted(view, "export the disks of a VM")?;
-            Ok::<_, ApiError>((vm, AtHome::of(view, vm)?.host))
+            backend.scope.require_no_disk_quota(view, "export the disks of a VM")?;
+            Ok::<_, ApiError>((vm, VmDisks::resolve(view, vm)?.host))
         })?;
         let request = ExportVmRequest { id: vm.to_string() };
-        self.stream_of(host, |mut server| async move {
-            server.export_vm(backend.forwarded(request)).await
+        self.forward_stream(host, |mut server| async move {
+            server.export_vm(backend.forwarded_request(request)).await
         })
         .await
     }

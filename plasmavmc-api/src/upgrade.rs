@@ -17,19 +17,19 @@ use plasmavmc_types::{HostId, HostUpgrade, UpgradeProgress, WorkAction, Workflow
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::caller::OnlyRead;
-use crate::workflow_call::{Answer, Call};
+use crate::caller::ReadOnlyMarker;
+use crate::workflow_call::{OperationResponse, WorkflowCall};
 use crate::{Api, ApiError, Member, find_host};
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// For a whole package, and its checks.
-const SENT_WITHIN: Duration = Duration::from_secs(1800);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The first message of a package, and all messages until the stream ends or breaks.
-pub async fn opened(
-    mut pieces: Streaming<SendPackageRequest>,
+pub async fn open_package_stream(
+    mut chunks: Streaming<SendPackageRequest>,
 ) -> Result<(PackageRequest, impl Stream<Item = SendPackageRequest> + Send + use<>), ApiError> {
-    let first = timeout(ANSWERS_WITHIN, pieces.message())
+    let first = timeout(RESPONSE_TIMEOUT, chunks.message())
         .await
         .unwrap_or(Ok(None))?
         .unwrap_or_default();
@@ -37,16 +37,16 @@ pub async fn opened(
         field: "package".to_owned(),
         problem: "is required in the first message".to_owned(),
     })?;
-    let rest = pieces.scan((), |(), piece| ready(piece.ok()));
+    let rest = chunks.scan((), |(), chunk| ready(chunk.ok()));
     Ok((package, stream::iter([first]).chain(rest)))
 }
 
 /// Calls the cluster port of a host, also if it is this one.
-pub async fn ask_host<F>(
+pub async fn call_host<F>(
     place: &Member,
     host: &str,
-    within: Duration,
-    call: impl FnOnce(peers::Server) -> F,
+    timeout: Duration,
+    call: impl FnOnce(peers::NodeRpcClient) -> F,
 ) -> Result<Response<HostPackage>, Status>
 where
     F: Future<Output = Result<Response<HostPackage>, Status>> + Send,
@@ -59,7 +59,7 @@ where
         let (_, name, address) = found.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
         Ok::<_, ApiError>((name.to_string(), address.clone()))
     })?;
-    let status = match peers::ask(&place.tls.connects, &address, within, call).await {
+    let status = match peers::call(&place.tls.client_config, &address, timeout, call).await {
         Ok(package) => return Ok(Response::new(HostPackage { host, ..package })),
         Err(status) => status,
     };
@@ -73,7 +73,7 @@ where
         _ => (Code::Unavailable, status.message()),
     };
     let message = format!("host {host}: {why}");
-    Err(ApiError::Elsewhere { code, message }.into())
+    Err(ApiError::Remote { code, message }.into())
 }
 
 #[tonic::async_trait]
@@ -86,22 +86,22 @@ impl UpgradeService for Api {
         &self,
         request: Request<Streaming<SendPackageRequest>>,
     ) -> Result<Response<HostPackage>, Status> {
-        let (package, pieces) = opened(request.into_inner()).await?;
-        let call = |mut server: peers::Server| async move { server.send_package(pieces).await };
-        ask_host(&*self.place()?, &package.id, SENT_WITHIN, call).await
+        let (package, chunks) = open_package_stream(request.into_inner()).await?;
+        let call = |mut server: peers::NodeRpcClient| async move { server.send_package(chunks).await };
+        call_host(&*self.member()?, &package.id, UPLOAD_TIMEOUT, call).await
     }
 
     async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
         let package = request.get_ref().clone();
-        let call = |mut server: peers::Server| async move { server.install_package(package).await };
-        ask_host(&*self.place()?, &request.get_ref().id, ANSWERS_WITHIN, call).await
+        let call = |mut server: peers::NodeRpcClient| async move { server.install_package(package).await };
+        call_host(&*self.member()?, &request.get_ref().id, RESPONSE_TIMEOUT, call).await
     }
 
     async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
         let package = request.get_ref().clone();
-        let call = |mut server: peers::Server| async move { server.get_package(package).await };
-        let mut answer = ask_host(&*self.place()?, &request.get_ref().id, ANSWERS_WITHIN, call).await?;
-        answer.extensions_mut().insert(OnlyRead);
+        let call = |mut server: peers::NodeRpcClient| async move { server.get_package(package).await };
+        let mut answer = call_host(&*self.member()?, &request.get_ref().id, RESPONSE_TIMEOUT, call).await?;
+        answer.extensions_mut().insert(ReadOnlyMarker);
         Ok(answer)
     }
 }
@@ -109,14 +109,14 @@ impl UpgradeService for Api {
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A host as a member of the store.
-pub struct Peer {
+pub struct PeerStatus {
     pub host: HostId,
     pub is_online: bool,
     pub is_leader: bool,
     pub is_voter: bool,
 }
 
-pub async fn peers_of(member: &Member) -> Result<Vec<Peer>, ApiError> {
+pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError> {
     member.backend.catch_up().await?;
     let request = tonic::Request::new(chainfire::proto::StatusRequest {});
     let status = &chainfire::service::ClusterService::new(member.node.clone())
@@ -129,24 +129,27 @@ pub async fn peers_of(member: &Member) -> Result<Vec<Peer>, ApiError> {
             .collect()
     });
     let pings = hosts.into_iter().map(|(host, address)| async move {
-        let ping = |mut server: peers::Server| async move { server.listening(ListeningRequest {}).await };
-        let known = status.members.iter().find(|known| known.address == address.as_str());
-        Peer {
+        let ping = |mut server: peers::NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
+        let raft_member = status
+            .members
+            .iter()
+            .find(|raft_member| raft_member.address == address.as_str());
+        PeerStatus {
             host,
-            is_online: peers::ask(&member.tls.connects, &address, PING_TIMEOUT, ping)
+            is_online: peers::call(&member.tls.client_config, &address, PING_TIMEOUT, ping)
                 .await
                 .is_ok(),
-            is_leader: known.is_some_and(|known| known.id == status.leader_id),
-            is_voter: known.is_some_and(|known| known.voter),
+            is_leader: raft_member.is_some_and(|raft_member| raft_member.id == status.leader_id),
+            is_voter: raft_member.is_some_and(|raft_member| raft_member.voter),
         }
     });
     Ok(join_all(pings).await)
 }
 
-async fn begin_upgrade(api: &Api, request: Request<api::UpgradeClusterRequest>) -> Answer {
-    let call = Call::new(api, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
+async fn begin_upgrade(api: &Api, request: Request<api::UpgradeClusterRequest>) -> OperationResponse {
+    let call = WorkflowCall::new(api, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
     let request = &call.request;
-    let peers = peers_of(&*api.place()?).await?;
+    let peers = peer_statuses(&*api.member()?).await?;
     call.begin(|mut items, view, _| {
         let named: BTreeSet<HostId> = request
             .hosts

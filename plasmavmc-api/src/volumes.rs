@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::volumes::{Owner, owner_of};
+use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,
 };
-use plasmavmc_store::peers::{ask, hosts};
+use plasmavmc_store::peers::{call, hosts};
 use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
 use tonic::{Code, Request, Response, Status};
 
@@ -22,74 +22,79 @@ use crate::error::ApiError;
 use crate::{Api, Member, find_host};
 
 /// How long a host may take to look into its pools. It gives up on storage that hangs sooner.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server of a host.
 #[derive(Debug)]
-struct Peer {
+struct HostEndpoint {
     host: String,
     address: Address,
 }
 
 /// The hosts that may have volumes: this one, or all if none is named.
-fn peers(view: &ClusterView, host: &str) -> Result<Vec<Peer>, ApiError> {
+fn host_endpoints(view: &ClusterView, host: &str) -> Result<Vec<HostEndpoint>, ApiError> {
     let only = match host {
         "" => None,
         host => Some(find_host(view, host)?),
     };
-    let meant = hosts(view).filter(|(id, ..)| only.is_none_or(|only| only == *id));
-    let peers = meant.map(|(_, host, address)| Peer {
+    let selected = hosts(view).filter(|(id, ..)| only.is_none_or(|only| only == *id));
+    let peers = selected.map(|(_, host, address)| HostEndpoint {
         host: host.to_string(),
         address: address.clone(),
     });
     Ok(peers.collect())
 }
 
-async fn list(place: &Member, scope: &Scope, request: ListVolumesRequest) -> Result<ListVolumesResponse, ApiError> {
-    let backend = &place.backend;
+async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Result<ListVolumesResponse, ApiError> {
+    let backend = &member.backend;
     backend.catch_up().await?;
     if !request.pool.is_empty() {
         let pool = PoolName::new(request.pool.as_str())?;
-        if !backend.cache.read(|view| is_pool(view, &pool)) {
+        if !backend.cache.read(|view| pool_exists(view, &pool)) {
             return Err(ApiError::PoolNotFound(pool));
         }
     }
-    let peers = backend.cache.read(|view| peers(view, &request.host))?;
+    let peers = backend.cache.read(|view| host_endpoints(view, &request.host))?;
     let answers = peers.iter().map(|peer| {
         let request = request.clone();
-        ask(
-            &place.tls.connects,
+        call(
+            &member.tls.client_config,
             &peer.address,
-            ANSWERS_WITHIN,
+            RESPONSE_TIMEOUT,
             |mut server| async move { server.list_volumes(request).await },
         )
     });
     let answers = join_all(answers).await;
     // The records are read after the files: a file is created only after the record of its VM.
     backend.catch_up().await?;
-    let mut listed = merged(peers.into_iter().zip(answers));
+    let mut listed = merge_listings(peers.into_iter().zip(answers));
     backend.cache.read(|view| {
-        let created_for = |volume: &PoolVolume| named(&volume.pool, &volume.name).map(|(_, vm)| vm);
-        let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.sees(view, vm));
+        let created_for = |volume: &PoolVolume| parse_volume_file(&volume.pool, &volume.name).map(|(_, vm)| vm);
+        let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.can_see(view, vm));
         listed.volumes.retain(|volume| !scope.is_limited() || is_seen(volume));
-        listed.volumes.iter_mut().for_each(|volume| describe(view, volume));
+        listed
+            .volumes
+            .iter_mut()
+            .for_each(|volume| annotate_owner(view, volume));
     });
     Ok(listed)
 }
 
-fn is_pool(view: &ClusterView, pool: &PoolName) -> bool {
+fn pool_exists(view: &ClusterView, pool: &PoolName) -> bool {
     let mut heartbeats = view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
     heartbeats.any(|heartbeat| heartbeat.value.facts.pools.contains(pool))
 }
 
 /// Combines the answers of all hosts. Hosts that share a pool all report its volumes.
-fn merged(answers: impl Iterator<Item = (Peer, Result<ListVolumesResponse, Status>)>) -> ListVolumesResponse {
+fn merge_listings(
+    answers: impl Iterator<Item = (HostEndpoint, Result<ListVolumesResponse, Status>)>,
+) -> ListVolumesResponse {
     let mut volumes = BTreeMap::<(String, String), PoolVolume>::new();
     let mut missing = Vec::new();
-    for (Peer { host, .. }, answer) in answers {
+    for (HostEndpoint { host, .. }, answer) in answers {
         match answer {
-            Ok(here) => {
-                for volume in here.volumes {
+            Ok(listing) => {
+                for volume in listing.volumes {
                     let id = (volume.pool.clone(), volume.name.clone());
                     let disk = volume.disk.clone();
                     let known = volumes.entry(id).or_insert(volume);
@@ -98,7 +103,7 @@ fn merged(answers: impl Iterator<Item = (Peer, Result<ListVolumesResponse, Statu
                         known.disk = disk;
                     }
                 }
-                missing.extend(here.missing.into_iter().map(|why| format!("host {host}: {why}")));
+                missing.extend(listing.missing.into_iter().map(|why| format!("host {host}: {why}")));
             }
             Err(status) => missing.push(format!("host {host}: {}", status.message())),
         }
@@ -110,57 +115,57 @@ fn merged(answers: impl Iterator<Item = (Peer, Result<ListVolumesResponse, Statu
 }
 
 /// Adds what the store knows about a volume.
-fn describe(view: &ClusterView, volume: &mut PoolVolume) {
+fn annotate_owner(view: &ClusterView, volume: &mut PoolVolume) {
     let open = std::mem::take(&mut volume.disk);
-    let Some((known, created_for)) = named(&volume.pool, &volume.name) else {
+    let Some((known, created_for)) = parse_volume_file(&volume.pool, &volume.name) else {
         return;
     };
     match owner_of(view, &known, created_for) {
-        Owner::Disk { vm, disk } => (volume.vm, volume.disk) = (vm.to_string(), disk.to_string()),
-        Owner::UefiVars(vm) => (volume.vm, volume.disk) = (vm.to_string(), "UEFI variables".to_owned()),
+        VolumeOwner::Disk { vm, disk } => (volume.vm, volume.disk) = (vm.to_string(), disk.to_string()),
+        VolumeOwner::UefiVars(vm) => (volume.vm, volume.disk) = (vm.to_string(), "UEFI variables".to_owned()),
         // The guest may keep a disk until the next start.
-        Owner::Leaving(vm) | Owner::Removed(vm) => (volume.vm, volume.disk) = (vm.to_string(), open),
-        Owner::Kept(kept) => {
+        VolumeOwner::Deleting(vm) | VolumeOwner::Detached(vm) => (volume.vm, volume.disk) = (vm.to_string(), open),
+        VolumeOwner::Kept(kept) => {
             volume.vm = kept.vm_name.to_string();
             volume.kept_at_ms = kept.at_ms;
             volume.take_over.clone_from(&kept.options);
         }
-        Owner::Unknown => {}
+        VolumeOwner::Unknown => {}
     }
 }
 
 /// The volume with this file, and the VM that it was created for.
-pub fn named(pool: &str, file: &str) -> Option<(Volume, VmId)> {
-    Volume::of_file(&PoolName::new(pool).ok()?, file)
+pub fn parse_volume_file(pool: &str, file: &str) -> Option<(Volume, VmId)> {
+    Volume::from_file_name(&PoolName::new(pool).ok()?, file)
 }
 
-async fn delete(place: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
-    let backend = &place.backend;
+async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
+    let backend = &member.backend;
     backend.catch_up().await?;
     let peers = backend.cache.read(|view| {
-        check_free(view, &request)?;
-        peers(view, "")
+        check_unused(view, &request)?;
+        host_endpoints(view, "")
     })?;
     let answers = peers.iter().map(|peer| {
         let request = request.clone();
-        ask(
-            &place.tls.connects,
+        call(
+            &member.tls.client_config,
             &peer.address,
-            ANSWERS_WITHIN,
+            RESPONSE_TIMEOUT,
             |mut server| async move { server.delete_volume(request).await },
         )
     });
     let answers = join_all(answers).await;
-    outcome(&request, peers.into_iter().zip(answers))
+    merge_delete_results(&request, peers.into_iter().zip(answers))
 }
 
 /// A volume is deleted as soon as one host had it.
-fn outcome(
+fn merge_delete_results(
     request: &DeleteVolumeRequest,
-    answers: impl Iterator<Item = (Peer, Result<DeleteVolumeResponse, Status>)>,
+    answers: impl Iterator<Item = (HostEndpoint, Result<DeleteVolumeResponse, Status>)>,
 ) -> Result<(), ApiError> {
     let (mut is_deleted, mut silent) = (false, Vec::new());
-    for (Peer { host, .. }, answer) in answers {
+    for (HostEndpoint { host, .. }, answer) in answers {
         match answer {
             Ok(DeleteVolumeResponse {}) => is_deleted = true,
             Err(status) => match status.code() {
@@ -176,42 +181,46 @@ fn outcome(
     }
 }
 
-pub fn not_found(request: &DeleteVolumeRequest, silent: Vec<String>) -> ApiError {
+pub fn not_found(request: &DeleteVolumeRequest, unreachable_hosts: Vec<String>) -> ApiError {
     let DeleteVolumeRequest { pool, name } = request;
     let volume = format!("{pool}/{name}");
-    ApiError::VolumeNotFound { volume, silent }
+    ApiError::VolumeNotFound {
+        volume,
+        unreachable_hosts,
+    }
 }
 
-pub fn stays(volume: &Volume, code: Code, why: String) -> ApiError {
+pub fn cannot_delete(volume: &Volume, code: Code, why: String) -> ApiError {
     let volume = volume.clone();
-    ApiError::VolumeStays { volume, code, why }
+    ApiError::VolumeNotDeletable { volume, code, why }
 }
 
 /// Refuses to delete a volume that a VM has, and says which command removes it.
-pub fn check_free(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
-    let found = named(&request.pool, &request.name).or_else(|| disk_named(view, &request.pool, &request.name));
+pub fn check_unused(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
+    let found = parse_volume_file(&request.pool, &request.name)
+        .or_else(|| find_disk_volume(view, &request.pool, &request.name));
     let (volume, created_for) = found.ok_or_else(|| not_found(request, Vec::new()))?;
     let why = match owner_of(view, &volume, created_for) {
-        Owner::Disk { vm, disk } => {
+        VolumeOwner::Disk { vm, disk } => {
             format!("it is disk {disk} of VM {vm}. Remove the disk from the VM, or delete the VM")
         }
-        Owner::UefiVars(vm) => {
+        VolumeOwner::UefiVars(vm) => {
             format!("it holds the UEFI variables of VM {vm}, which needs them to boot. It is deleted with the VM")
         }
-        Owner::Leaving(vm) => format!("VM {vm} is still being deleted: wait for the deletion to finish"),
-        Owner::Removed(_) | Owner::Kept(_) | Owner::Unknown => return Ok(()),
+        VolumeOwner::Deleting(vm) => format!("VM {vm} is still being deleted: wait for the deletion to finish"),
+        VolumeOwner::Detached(_) | VolumeOwner::Kept(_) | VolumeOwner::Unknown => return Ok(()),
     };
-    Err(stays(&volume, Code::FailedPrecondition, why))
+    Err(cannot_delete(&volume, Code::FailedPrecondition, why))
 }
 
 /// The disk of a VM with this volume. People leave out the id in the name of its file.
-fn disk_named(view: &ClusterView, pool: &str, volume: &str) -> Option<(Volume, VmId)> {
+fn find_disk_volume(view: &ClusterView, pool: &str, volume: &str) -> Option<(Volume, VmId)> {
     let volume = Volume {
         pool: PoolName::new(pool).ok()?,
         volume: ShortName::new(volume).ok()?,
     };
-    let is_its = |vm: &VmId| matches!(owner_of(view, &volume, *vm), Owner::Disk { .. });
-    let vm = view.vms.keys().copied().find(is_its)?;
+    let is_owner = |vm: &VmId| matches!(owner_of(view, &volume, *vm), VolumeOwner::Disk { .. });
+    let vm = view.vms.keys().copied().find(is_owner)?;
     Some((volume, vm))
 }
 
@@ -223,7 +232,7 @@ impl VolumeService for Api {
     ) -> Result<Response<ListVolumesResponse>, Status> {
         let scope = scope_of(&request);
         Ok(Response::new(
-            list(&*self.place()?, &scope, request.into_inner()).await?,
+            list(&*self.member()?, &scope, request.into_inner()).await?,
         ))
     }
 
@@ -231,7 +240,7 @@ impl VolumeService for Api {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        delete(&*self.place()?, request.into_inner()).await?;
+        delete(&*self.member()?, request.into_inner()).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 }
@@ -243,8 +252,8 @@ mod tests {
 
     use super::*;
 
-    fn answers<T>(given: Vec<(&str, Result<T, Status>)>) -> Vec<(Peer, Result<T, Status>)> {
-        let peer = |host: &str| Peer {
+    fn answers<T>(given: Vec<(&str, Result<T, Status>)>) -> Vec<(HostEndpoint, Result<T, Status>)> {
+        let peer = |host: &str| HostEndpoint {
             host: host.to_owned(),
             address: "h1:50052".parse().unwrap(),
         };
@@ -253,7 +262,7 @@ mod tests {
 
     #[test]
     fn what_hosts_share_is_listed_once_and_a_host_that_is_silent_is_named() {
-        let here = |missing: &[&str]| {
+        let listing = |missing: &[&str]| {
             let volume = PoolVolume {
                 pool: "nas".to_owned(),
                 name: "root.7".to_owned(),
@@ -265,8 +274,14 @@ mod tests {
             })
         };
         let silent = Err(Status::unavailable("it is off"));
-        let listed =
-            merged(answers(vec![("h1", here(&[])), ("h2", here(&["a pool hangs"])), ("h3", silent)]).into_iter());
+        let listed = merge_listings(
+            answers(vec![
+                ("h1", listing(&[])),
+                ("h2", listing(&["a pool hangs"])),
+                ("h3", silent),
+            ])
+            .into_iter(),
+        );
         assert_eq!(listed.volumes.len(), 1);
         assert_eq!(listed.volumes[0].hosts, ["h1", "h2"]);
         assert_eq!(listed.missing, ["host h2: a pool hangs", "host h3: it is off"]);
@@ -276,7 +291,7 @@ mod tests {
     fn a_disk_that_the_guest_keeps_is_not_called_removed() {
         let mut view = ClusterView::default();
         view.put(record(1).into(), 1);
-        let here = |disk: &str| {
+        let listing = |disk: &str| {
             let volume = PoolVolume {
                 pool: "nas".to_owned(),
                 name: format!("data.{}", vm_id(1)),
@@ -289,8 +304,8 @@ mod tests {
             })
         };
         for (on_second, expected) in [("disk1", "disk1"), ("", "")] {
-            let mut listed = merged(answers(vec![("h1", here("")), ("h2", here(on_second))]).into_iter());
-            describe(&view, &mut listed.volumes[0]);
+            let mut listed = merge_listings(answers(vec![("h1", listing("")), ("h2", listing(on_second))]).into_iter());
+            annotate_owner(&view, &mut listed.volumes[0]);
             let PoolVolume { vm, disk, .. } = &listed.volumes[0];
             assert_eq!((vm.as_str(), disk.as_str()), ("vm-1", expected));
         }
@@ -304,7 +319,7 @@ mod tests {
                 name: "root.7".to_owned(),
             };
             let given = given.into_iter().map(|answer| ("h1", answer)).collect();
-            let found = outcome(&request, answers(given).into_iter()).map_err(Status::from);
+            let found = merge_delete_results(&request, answers(given).into_iter()).map_err(Status::from);
             match (found, expected) {
                 (Ok(()), None) => {}
                 (Err(status), Some((code, words))) => {
@@ -340,7 +355,7 @@ mod tests {
                 pool: "nas".to_owned(),
                 name: name.to_owned(),
             };
-            let found = check_free(&view, &request).map_err(|error| error.to_string());
+            let found = check_unused(&view, &request).map_err(|error| error.to_string());
             let found = found.err().unwrap_or_default();
             assert!(
                 found.contains(expected) && found.is_empty() == expected.is_empty(),

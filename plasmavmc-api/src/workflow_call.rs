@@ -4,32 +4,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use plasmavmc_core::operations::plans;
-use plasmavmc_core::operations::plans::Ranked;
-use plasmavmc_core::operations::workflow::Builder;
-use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::operations::plans::RankedVm;
+use plasmavmc_core::operations::workflow::WorkflowBuilder;
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_proto::api;
 use plasmavmc_store::new_operation_id;
-use plasmavmc_types::{Checks, Task, VmId, Workflow};
+use plasmavmc_types::{Task, Validator, VmId, Workflow};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::caller::Caller;
-use crate::requests::Asked;
+use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, operations};
 
 const MAX_NAMES: usize = 1000;
 
-pub type Answer = Result<Response<api::Operation>, Status>;
+pub type OperationResponse = Result<Response<api::Operation>, Status>;
 
-pub struct Call<T> {
+pub struct WorkflowCall<T> {
     pub backend: Backend,
     pub caller: Caller,
-    key: Asked,
-    waits: bool,
+    idempotency_key: IdempotencyKey,
+    wait: bool,
     pub request: T,
 }
 
-impl<T: Message> Call<T> {
+impl<T: Message> WorkflowCall<T> {
     /// `options` returns the request id and the `wait` flag, which are not part of what is asked for.
     pub fn new(
         api: &Api,
@@ -38,50 +38,50 @@ impl<T: Message> Call<T> {
         options: fn(&mut T) -> (&mut String, &mut bool),
     ) -> Result<Self, ApiError> {
         let backend = api.backend(&request)?;
-        let caller = Caller::of(&request);
+        let caller = Caller::from_request(&request);
         let mut request = request.into_inner();
-        let (id, waits) = options(&mut request);
-        let (id, waits) = (take(id), take(waits));
+        let (id, wait) = options(&mut request);
+        let (id, wait) = (take(id), take(wait));
         Ok(Self {
             backend,
             caller,
-            key: Asked::new(method, &id, &request)?,
-            waits,
+            idempotency_key: IdempotencyKey::new(method, &id, &request)?,
+            wait,
             request,
         })
     }
 
     pub async fn begin(
         &self,
-        plan: impl Fn(Builder<'_>, &ClusterView, &Heard) -> Result<Workflow, ApiError> + Sync,
-    ) -> Answer {
+        plan: impl Fn(WorkflowBuilder<'_>, &ClusterView, &HeartbeatAges) -> Result<Workflow, ApiError> + Sync,
+    ) -> OperationResponse {
         let backend = &self.backend;
-        let submitted = backend.engine.submit::<ApiError>(|view, heard, id| {
-            if let Some(first) = self.key.operation(view, &backend.scope)? {
+        let submitted = backend.engine.submit::<ApiError>(|view, heartbeat_ages, id| {
+            if let Some(first) = self.idempotency_key.previous_operation(view, &backend.scope)? {
                 return Ok((None, first));
             }
-            let workflow = plan(Builder::new(&mut new_operation_id), view, heard)?;
+            let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), view, heartbeat_ages)?;
             let write = backend.admit(view, id, Task::Workflow(workflow), backend.host)?;
-            Ok((Some(self.key.note(write, None, Some(id))), id))
+            Ok((Some(self.idempotency_key.record(write, None, Some(id))), id))
         });
         let id = submitted.await?;
         // A request id of somebody else leads nowhere.
-        operations::shown(backend, id)?;
-        if self.waits {
-            operations::wait_for_done(backend, id, self.caller).await?;
+        operations::get_cached(backend, id)?;
+        if self.wait {
+            operations::wait_for_success(backend, id, self.caller).await?;
         }
-        Ok(Response::new(operations::shown(backend, id)?))
+        Ok(Response::new(operations::get_cached(backend, id)?))
     }
 }
 
 /// The VMs with these names and all of these labels that the caller sees.
-pub fn select<'a>(
+pub fn select_vms<'a>(
     backend: &Backend,
     view: &'a ClusterView,
     names: &[String],
     labels: &BTreeMap<String, String>,
-) -> Result<Vec<Ranked<'a>>, ApiError> {
-    let mut checks = Checks::of("selection");
+) -> Result<Vec<RankedVm<'a>>, ApiError> {
+    let mut checks = Validator::new("selection");
     checks.require_at_most("vms", names.len(), MAX_NAMES);
     let named: BTreeSet<VmId> = names
         .iter()
@@ -96,7 +96,9 @@ pub fn select<'a>(
                 .iter()
                 .any(|label| label.0.as_str() == key && label.1.as_str() == value)
         };
-        backend.scope.has(record.spec()) && (named.is_empty() || named.contains(&record.id())) && labels.iter().all(has)
+        backend.scope.contains(record.spec())
+            && (named.is_empty() || named.contains(&record.id()))
+            && labels.iter().all(has)
     });
     checks.require(labels.is_empty() || !selected.is_empty(), "labels", || {
         "do not match any VM".to_owned()

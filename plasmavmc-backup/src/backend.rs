@@ -14,67 +14,67 @@ use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use tempfile::NamedTempFile;
 
-use crate::error::{failure, from_rustic, text_of};
-use crate::lock::Store;
-use crate::rest::Rest;
-use crate::watch::Watch;
+use crate::error::{backend_error, error_message, from_rustic};
+use crate::lock::LockStore;
+use crate::rest::RestBackend;
+use crate::watchdog::TargetWatchdog;
 
-pub struct Backend {
+pub struct MonitoredBackend {
     inner: Box<dyn WriteBackend>,
-    store: Store,
-    watch: Arc<Watch>,
+    store: LockStore,
+    watchdog: Arc<TargetWatchdog>,
     /// A snapshot that was not written yet: see [`Self::commit`].
-    held: Mutex<Option<(Id, BytesList)>>,
+    pending_snapshot: Mutex<Option<(Id, BytesList)>>,
     _rclone: Option<Rclone>,
 }
 
-impl Backend {
-    pub fn open(repository: &Repository, watch: Arc<Watch>) -> Result<Self, BackupError> {
+impl MonitoredBackend {
+    pub fn open(repository: &Repository, watchdog: Arc<TargetWatchdog>) -> Result<Self, BackupError> {
         let url = repository.url.as_str();
         let mut rclone = None;
         let store = if url.starts_with('/') {
-            Store::Directory(url.into())
+            LockStore::Directory(url.into())
         } else if let Some(url) = url.strip_prefix("rest:") {
-            Store::Rest(Rest::new(url)?)
+            LockStore::Rest(RestBackend::new(url)?)
         } else {
-            let remote = Remote::of(url).ok_or_else(|| BackupError::Address(repository.shown_url()))?;
-            let (started, url) = watch.time(|| Rclone::start(remote, &repository.credentials))?;
+            let remote = RcloneRemote::parse(url).ok_or_else(|| BackupError::Address(repository.redacted_url()))?;
+            let (started, url) = watchdog.track(|| Rclone::start(remote, &repository.credentials))?;
             rclone = Some(started);
-            Store::Rest(Rest::new(&url)?)
+            LockStore::Rest(RestBackend::new(&url)?)
         };
         let inner: Box<dyn WriteBackend> = match &store {
-            Store::Directory(_) => Box::new(LocalBackend::new(url, None).map_err(from_rustic)?),
-            Store::Rest(rest) => Box::new(rest.clone()),
+            LockStore::Directory(_) => Box::new(LocalBackend::new(url, None).map_err(from_rustic)?),
+            LockStore::Rest(rest) => Box::new(rest.clone()),
         };
         Ok(Self {
             inner,
             store,
-            watch,
-            held: Mutex::default(),
+            watchdog,
+            pending_snapshot: Mutex::default(),
             _rclone: rclone,
         })
     }
 
-    pub fn lock_store(&self) -> Store {
+    pub fn lock_store(&self) -> LockStore {
         self.store.clone()
     }
 
     /// Writes the snapshot that rustic has made. Only then does the backup exist.
     pub fn commit(&self) -> Result<(), BackupError> {
-        let held = self.held.lock().take();
+        let held = self.pending_snapshot.lock().take();
         let (id, content) = held.ok_or_else(|| BackupError::Worker("no snapshot was written".to_owned()))?;
         // A directory that was unmounted meanwhile takes files all the same.
         if self.list(FileType::Config).map_err(from_rustic)?.is_empty() {
             return Err(BackupError::NoRepository(self.location()));
         }
-        self.watch.problem().map_or(Ok(()), Err)?;
+        self.watchdog.fatal_error().map_or(Ok(()), Err)?;
         self.write(FileType::Snapshot, &id, content).map_err(from_rustic)
     }
 
     fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {
-        let written = self.watch.over(|| {
+        let written = self.watchdog.track_result(|| {
             self.inner.write_bytes(kind, id, false, content)?;
-            let Store::Directory(root) = &self.store else {
+            let LockStore::Directory(root) = &self.store else {
                 return Ok(());
             };
             // rustic syncs the file, but not its name.
@@ -84,32 +84,32 @@ impl Backend {
                 _ => root.join(kind.dirname()),
             };
             let synced = File::open(directory).and_then(|directory| directory.sync_all());
-            synced.map_err(|error| failure(error.to_string()))
+            synced.map_err(|error| backend_error(error.to_string()))
         });
-        written.inspect_err(|error| *self.watch.failed_write.lock() = Some(text_of(error)))
+        written.inspect_err(|error| *self.watchdog.failed_write.lock() = Some(error_message(error)))
     }
 }
 
-impl ReadBackend for Backend {
+impl ReadBackend for MonitoredBackend {
     fn location(&self) -> String {
         self.inner.location()
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.watch.over(|| self.inner.list_with_size(kind))
+        self.watchdog.track_result(|| self.inner.list_with_size(kind))
     }
 
     fn list(&self, kind: FileType) -> RusticResult<Vec<Id>> {
-        self.watch.over(|| self.inner.list(kind))
+        self.watchdog.track_result(|| self.inner.list(kind))
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.watch.over(|| self.inner.read_full(kind, id))
+        self.watchdog.track_result(|| self.inner.read_full(kind, id))
     }
 
     fn read_partial(&self, kind: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        self.watch
-            .over(|| self.inner.read_partial(kind, id, cacheable, offset, length))
+        self.watchdog
+            .track_result(|| self.inner.read_partial(kind, id, cacheable, offset, length))
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
@@ -117,34 +117,34 @@ impl ReadBackend for Backend {
     }
 }
 
-impl WriteBackend for Backend {
+impl WriteBackend for MonitoredBackend {
     fn create(&self) -> RusticResult<()> {
-        self.watch.over(|| self.inner.create())
+        self.watchdog.track_result(|| self.inner.create())
     }
 
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
         match kind {
-            FileType::Snapshot => *self.held.lock() = Some((*id, content)),
+            FileType::Snapshot => *self.pending_snapshot.lock() = Some((*id, content)),
             _ => self.write(kind, id, content)?,
         }
         Ok(())
     }
 
     fn remove(&self, kind: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
-        self.watch.over(|| self.inner.remove(kind, id, cacheable))
+        self.watchdog.track_result(|| self.inner.remove(kind, id, cacheable))
     }
 }
 
 /// A place that rclone reaches: its settings, and the path there.
 #[derive(Debug, PartialEq, Eq)]
-struct Remote {
+struct RcloneRemote {
     settings: Vec<(&'static str, String)>,
     path: String,
 }
 
-impl Remote {
+impl RcloneRemote {
     /// Reads the addresses that restic has for S3 and SFTP.
-    fn of(url: &str) -> Option<Self> {
+    fn parse(url: &str) -> Option<Self> {
         if let Some(rest) = url.strip_prefix("s3:") {
             let (scheme, rest) = rest.split_once("://").unwrap_or(("https", rest));
             let (host, path) = rest.split_once('/')?;
@@ -192,7 +192,7 @@ struct Rclone {
 
 impl Rclone {
     /// Also returns its address.
-    fn start(remote: Remote, credentials: &BTreeMap<String, String>) -> Result<(Self, String), BackupError> {
+    fn start(remote: RcloneRemote, credentials: &BTreeMap<String, String>) -> Result<(Self, String), BackupError> {
         let mut known_hosts = NamedTempFile::new()?;
         let given = |name: &str| credentials.get(name).cloned().unwrap_or_default();
         known_hosts.write_all(given("known_hosts").as_bytes())?;
@@ -233,12 +233,12 @@ impl Rclone {
             .stderr
             .take()
             .into_iter()
-            .flat_map(|said| BufReader::new(said).lines().map_while(Result::ok));
+            .flat_map(|output| BufReader::new(output).lines().map_while(Result::ok));
         let rclone = Self {
             child,
             _known_hosts: known_hosts,
         };
-        let mut said = String::new();
+        let mut output = String::new();
         for line in lines.by_ref() {
             if let Some((_, port)) = line
                 .split_once("REST API on ")
@@ -252,11 +252,11 @@ impl Rclone {
                 std::thread::Builder::new().spawn(move || lines.for_each(|line| eprintln!("rclone: {line}")))?;
                 return Ok((rclone, url));
             }
-            said = line;
+            output = line;
         }
-        Err(BackupError::Target(match said.starts_with("setpriv") {
+        Err(BackupError::Target(match output.starts_with("setpriv") {
             true => "S3 and SFTP require rclone on every host: apt install rclone".to_owned(),
-            false => said,
+            false => output,
         }))
     }
 }
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn addresses_are_read_as_restic_writes_them() {
         let check = |url, expected: &str| {
-            let told = Remote::of(url).map(|remote| {
+            let told = RcloneRemote::parse(url).map(|remote| {
                 let values: Vec<String> = remote.settings.into_iter().map(|(_, value)| value).collect();
                 format!("{} {}", values.join(" "), remote.path)
             });

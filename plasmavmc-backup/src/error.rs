@@ -6,15 +6,15 @@ use plasmavmc_storage::backups::BackupError;
 use rustic_core::{ErrorKind, RusticError};
 
 /// A target that takes longer for one file hangs. The largest ones take a minute at 10 Mbit/s.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TARGET_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An error of a target, for rustic.
-pub fn failure(text: impl Into<String>) -> Box<RusticError> {
+pub fn backend_error(text: impl Into<String>) -> Box<RusticError> {
     RusticError::new(ErrorKind::Backend, text.into())
 }
 
 /// The message of an error of rustic's, without its classification.
-pub fn text_of(error: &RusticError) -> String {
+pub fn error_message(error: &RusticError) -> String {
     let text = error.display_log();
     let text = text.trim_start_matches("Error: ");
     let (what, rest) = text.split_once(" (kind: ").unwrap_or((text, ""));
@@ -29,6 +29,6 @@ pub fn from_rustic(error: Box<RusticError>) -> BackupError {
     if error.is_incorrect_password() {
         BackupError::WrongKey
     } else {
-        BackupError::Damaged(text_of(&error))
+        BackupError::Damaged(error_message(&error))
     }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use plasmavmc_storage::backups::BackupError;
-use plasmavmc_types::{Keep, Repository};
+use plasmavmc_types::{Repository, Retention};
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{CheckOptions, FileType};
 
 use crate::error::from_rustic;
-use crate::read::{Opened, backup_of};
+use crate::read::{OpenRepository, parse_backup};
 use crate::serve::{check, expired, open, prune};
 
 /// How long after the time in it a backup may arrive. Clocks differ, and a first backup takes days.
@@ -21,21 +21,26 @@ const PLAUSIBLE_DELAY: std::ops::RangeInclusive<SignedDuration> =
     SignedDuration::from_hours(-1)..=SignedDuration::from_hours(14 * 24);
 
 /// Returns how many backups were deleted.
-pub fn run(repository: &Repository, keep: Keep, keep_within_days: u16) -> Result<usize, BackupError> {
+pub fn run(repository: &Repository, keep: Retention, keep_within_days: u16) -> Result<usize, BackupError> {
     let watch = Arc::default();
     let deleted = open(repository, &watch, false).and_then(|(opened, locks, _)| {
-        locks.shared(&watch, || {
+        locks.with_shared(&watch, || {
             delete(&opened, Path::new(&repository.url), keep, keep_within_days)
         })
     });
-    deleted.map_err(|error| watch.explain(error))
+    deleted.map_err(|error| watch.attribute_error(error))
 }
 
-fn delete(opened: &Opened, directory: &Path, keep: Keep, keep_within_days: u16) -> Result<usize, BackupError> {
+fn delete(
+    opened: &OpenRepository,
+    directory: &Path,
+    keep: Retention,
+    keep_within_days: u16,
+) -> Result<usize, BackupError> {
     let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
-    snapshots.retain(|snapshot| backup_of(snapshot).is_some_and(|backup| !backup.plan.is_empty()));
+    snapshots.retain(|snapshot| parse_backup(snapshot).is_some_and(|backup| !backup.plan.is_empty()));
     for snapshot in &mut snapshots {
-        snapshot.time = arrival(directory, snapshot)?.to_zoned(TimeZone::system());
+        snapshot.time = received_at(directory, snapshot)?.to_zoned(TimeZone::system());
     }
     let recent = Timestamp::now() - SignedDuration::from_hours(24 * i64::from(keep_within_days));
     let old = expired(snapshots, keep)?
@@ -48,7 +53,7 @@ fn delete(opened: &Opened, directory: &Path, keep: Keep, keep_within_days: u16) 
     prune(opened).map(|()| old.len())
 }
 
-fn arrival(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, BackupError> {
+fn received_at(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, BackupError> {
     let id = snapshot.id.to_hex();
     let file = directory.join(FileType::Snapshot.dirname()).join(id.as_str());
     let arrived = Timestamp::try_from(file.metadata()?.modified()?).unwrap_or_default();

@@ -17,13 +17,13 @@ use rustic_core::repofile::MasterKey;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::error::text_of;
-use crate::rest::Rest;
-use crate::watch::Watch;
+use crate::error::error_message;
+use crate::rest::RestBackend;
+use crate::watchdog::TargetWatchdog;
 
 const DIRECTORY: &str = "locks";
 const USER: &str = "plasmavmc";
-const REFRESH_EVERY: Duration = Duration::from_secs(300);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
 const NONCE_BYTES: usize = 16;
 /// The first byte of a file that is compressed.
@@ -31,7 +31,7 @@ const ZSTD: u8 = 2;
 const MAX_LOCK_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Lock {
+struct ResticLock {
     time: String,
     exclusive: bool,
     hostname: String,
@@ -41,16 +41,16 @@ struct Lock {
 
 /// Where the locks of a repository are.
 #[derive(Clone)]
-pub enum Store {
+pub enum LockStore {
     Directory(PathBuf),
-    Rest(Rest),
+    Rest(RestBackend),
 }
 
-impl Store {
-    fn ask(rest: &Rest, method: &Method, id: &str, body: &[u8]) -> io::Result<Vec<u8>> {
-        let answer = rest.ask(method, &format!("{DIRECTORY}/{id}"), None, body);
+impl LockStore {
+    fn request(rest: &RestBackend, method: &Method, id: &str, body: &[u8]) -> io::Result<Vec<u8>> {
+        let answer = rest.request(method, &format!("{DIRECTORY}/{id}"), None, body);
         answer
-            .map_err(|error| io::Error::other(text_of(&error)))?
+            .map_err(|error| io::Error::other(error_message(&error)))?
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
@@ -64,7 +64,7 @@ impl Store {
             Self::Rest(rest) => {
                 let listed = rest
                     .list_directory(DIRECTORY)
-                    .map_err(|error| io::Error::other(text_of(&error)))?;
+                    .map_err(|error| io::Error::other(error_message(&error)))?;
                 Ok(listed.iter().map(|(id, _)| id.to_hex().to_string()).collect())
             }
         }
@@ -73,7 +73,7 @@ impl Store {
     fn read(&self, id: &str) -> io::Result<Vec<u8>> {
         match self {
             Self::Directory(root) => fs::read(root.join(DIRECTORY).join(id)),
-            Self::Rest(rest) => Self::ask(rest, &Method::GET, id, &[]),
+            Self::Rest(rest) => Self::request(rest, &Method::GET, id, &[]),
         }
     }
 
@@ -89,7 +89,7 @@ impl Store {
                 fs::write(&file, content)?;
                 Ok(file.persist(root.join(DIRECTORY).join(id)).map(drop)?)
             }
-            Self::Rest(rest) => Self::ask(rest, &Method::POST, id, content).map(drop),
+            Self::Rest(rest) => Self::request(rest, &Method::POST, id, content).map(drop),
         }
     }
 
@@ -97,42 +97,46 @@ impl Store {
     fn remove(&self, id: &str) {
         let _ = match self {
             Self::Directory(root) => fs::remove_file(root.join(DIRECTORY).join(id)),
-            Self::Rest(rest) => Self::ask(rest, &Method::DELETE, id, &[]).map(drop),
+            Self::Rest(rest) => Self::request(rest, &Method::DELETE, id, &[]).map(drop),
         };
     }
 }
 
-pub struct Locks {
-    store: Store,
+pub struct RepositoryLocks {
+    store: LockStore,
     cipher: Cipher,
 }
 
-impl Locks {
-    pub fn new(store: Store, key: &MasterKey) -> Self {
+impl RepositoryLocks {
+    pub fn new(store: LockStore, key: &MasterKey) -> Self {
         let key = [&key.encrypt[..], &key.mac.k, &key.mac.r].concat();
         let cipher = Cipher::new(Key::from_slice(&key));
         Self { store, cipher }
     }
 
     /// Does work under a shared lock. Fails while restic has an exclusive one.
-    pub fn shared<T>(&self, watch: &Watch, work: impl FnOnce() -> Result<T, BackupError>) -> Result<T, BackupError> {
+    pub fn with_shared<T>(
+        &self,
+        watch: &TargetWatchdog,
+        work: impl FnOnce() -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
         let unlockable = |error: io::Error| BackupError::Target(format!("cannot lock the repository: {error}"));
-        let mut held = watch.time(|| self.create()).map_err(unlockable)?;
+        let mut held = watch.track(|| self.create()).map_err(unlockable)?;
         let (working, ended) = sync_channel::<()>(0);
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 // If it is lost all the same, the check before the commit of a backup notices the damage.
-                while ended.recv_timeout(REFRESH_EVERY) == Err(RecvTimeoutError::Timeout) {
+                while ended.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if let Ok(next) = self.create() {
                         self.store.remove(&std::mem::replace(&mut held, next));
                     }
                 }
-                watch.time(|| self.store.remove(&held));
+                watch.track(|| self.store.remove(&held));
             });
             // Whoever locks at the same time sees our lock, or we see theirs.
-            let done = match watch.time(|| self.exclusive()).map_err(unlockable) {
+            let done = match watch.track(|| self.find_exclusive()).map_err(unlockable) {
                 Ok(None) => work(),
-                Ok(Some(Lock { username, hostname, .. })) => Err(BackupError::Target(format!(
+                Ok(Some(ResticLock { username, hostname, .. })) => Err(BackupError::Target(format!(
                     "the repository is locked by restic (user {username:?} on {hostname:?}). If \
                      that process has exited, run 'restic unlock'"
                 ))),
@@ -144,7 +148,7 @@ impl Locks {
     }
 
     fn create(&self) -> io::Result<String> {
-        let lock = Lock {
+        let lock = ResticLock {
             time: Timestamp::now().to_string(),
             exclusive: false,
             hostname: fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned(),
@@ -166,7 +170,7 @@ impl Locks {
     }
 
     /// `None`: it is gone, or is no lock.
-    fn read(&self, id: &str) -> Option<Lock> {
+    fn read(&self, id: &str) -> Option<ResticLock> {
         let content = self.store.read(id).ok()?;
         let (nonce, encrypted) = content.split_at_checked(NONCE_BYTES)?;
         let plain = self
@@ -180,7 +184,7 @@ impl Locks {
     }
 
     /// Also removes the stale locks of workers that were killed.
-    fn exclusive(&self) -> io::Result<Option<Lock>> {
+    fn find_exclusive(&self) -> io::Result<Option<ResticLock>> {
         for id in self.store.list()? {
             let Some(lock) = self.read(&id) else { continue };
             let is_stale = lock

@@ -29,14 +29,14 @@ mod lock;
 mod read;
 mod rest;
 mod serve;
-mod watch;
+mod watchdog;
 mod write;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use plasmavmc_types::{Keep, Repository};
+use plasmavmc_types::{Repository, Retention};
 
 /// Maintain PlasmaVMC backup repositories. For everything else, use 'plasmavmc backup'
 #[derive(Debug, Parser)]
@@ -62,19 +62,19 @@ struct Expire {
     #[arg(long, value_name = "DAYS", default_value_t = 30)]
     keep_within: u16,
     /// Number of most recent backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.last)]
     keep_last: u32,
     /// Number of daily backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.daily)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.daily)]
     keep_daily: u32,
     /// Number of weekly backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.weekly)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.weekly)]
     keep_weekly: u32,
     /// Number of monthly backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.monthly)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.monthly)]
     keep_monthly: u32,
     /// Number of yearly backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.yearly)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.yearly)]
     keep_yearly: u32,
 }
 
@@ -88,7 +88,7 @@ fn main() -> anyhow::Result<ExitCode> {
         key: key.map_err(|_| anyhow::anyhow!("RESTIC_PASSWORD must be set to a key of the repository"))?,
         credentials: Default::default(),
     };
-    let keep = Keep {
+    let keep = Retention {
         last: flags.keep_last,
         daily: flags.keep_daily,
         weekly: flags.keep_weekly,

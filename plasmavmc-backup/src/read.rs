@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_storage::backups::{Backup, BackupError, Frame};
+use plasmavmc_storage::backups::{Backup, BackupError, WorkerFrame};
 use rustic_core::repofile::{Node, SnapshotFile};
 use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository};
 
 use crate::error::from_rustic;
 
-pub const ABOUT: &str = "about";
-pub const DISKS: &str = "disks";
-/// In [`ABOUT`]: the sizes of the disks, in bytes.
-pub const SIZES: &str = "disks.json";
+pub const METADATA_DIR: &str = "about";
+pub const DISKS_DIR: &str = "disks";
+/// In [`METADATA_DIR`]: the sizes of the disks, in bytes.
+pub const SIZES_FILE: &str = "disks.json";
 
-pub type Opened = Repository<OpenStatus>;
-pub type Indexed = Repository<IndexedFullStatus>;
+pub type OpenRepository = Repository<OpenStatus>;
+pub type IndexedRepository = Repository<IndexedFullStatus>;
 
 /// `None`: the snapshot is somebody else's.
-pub fn backup_of(snapshot: &SnapshotFile) -> Option<Backup> {
+pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
     let tag = |name: &str| {
         snapshot
             .tags
@@ -43,22 +43,22 @@ pub fn find<S: Open>(repository: &Repository<S>, id: &str) -> Result<(SnapshotFi
         .list::<rustic_core::repofile::SnapshotId>()
         .map_err(from_rustic)?
         .map(|id| id.to_hex().to_string());
-    let meant: Vec<String> = all.filter(|whole| whole.starts_with(id)).collect();
-    let snapshot = match meant.len() {
-        1 => repository.get_snapshots(&meant).map_err(from_rustic)?.pop(),
+    let matching: Vec<String> = all.filter(|whole| whole.starts_with(id)).collect();
+    let snapshot = match matching.len() {
+        1 => repository.get_snapshots(&matching).map_err(from_rustic)?.pop(),
         _ => None,
     };
-    let found = snapshot.and_then(|snapshot| backup_of(&snapshot).map(|backup| (snapshot, backup)));
+    let found = snapshot.and_then(|snapshot| parse_backup(&snapshot).map(|backup| (snapshot, backup)));
     found.ok_or_else(|| BackupError::NoBackup(id.to_owned()))
 }
 
 /// The files of a backup.
-pub struct Files<'a> {
-    pub repository: &'a Indexed,
+pub struct BackupTree<'a> {
+    pub repository: &'a IndexedRepository,
     pub snapshot: SnapshotFile,
 }
 
-impl Files<'_> {
+impl BackupTree<'_> {
     /// What is in a directory; nothing if there is none.
     pub fn list(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
         let mut nodes = self
@@ -68,14 +68,14 @@ impl Files<'_> {
             .nodes;
         for name in path {
             nodes = match nodes.iter().find(|node| node.name == *name) {
-                Some(directory) => self.inside(directory)?,
+                Some(directory) => self.children(directory)?,
                 None => Vec::new(),
             };
         }
         Ok(nodes)
     }
 
-    fn inside(&self, directory: &Node) -> Result<Vec<Node>, BackupError> {
+    fn children(&self, directory: &Node) -> Result<Vec<Node>, BackupError> {
         let tree = directory.subtree.map(|tree| self.repository.get_tree(&tree));
         Ok(tree
             .transpose()
@@ -94,19 +94,22 @@ impl Files<'_> {
     }
 
     pub fn sizes(&self) -> Result<BTreeMap<String, u64>, BackupError> {
-        let file = self.list(&[ABOUT])?.into_iter().find(|file| file.name == SIZES);
-        let file = file.ok_or_else(|| BackupError::Damaged(format!("{SIZES} is missing")))?;
+        let file = self
+            .list(&[METADATA_DIR])?
+            .into_iter()
+            .find(|file| file.name == SIZES_FILE);
+        let file = file.ok_or_else(|| BackupError::Damaged(format!("{SIZES_FILE} is missing")))?;
         Ok(serde_json::from_slice(&self.content(&file)?)?)
     }
 
     /// Calls `visit` with each block of a disk, and where it begins.
-    pub fn each_block(
+    pub fn for_each_block(
         &self,
         disk: &str,
         mut visit: impl FnMut(u64, Node) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        for directory in self.list(&[DISKS, disk])? {
-            for block in self.inside(&directory)? {
+        for directory in self.list(&[DISKS_DIR, disk])? {
+            for block in self.children(&directory)? {
                 let start_mb = block.name.parse::<u32>();
                 let start_mb =
                     start_mb.map_err(|_| BackupError::Damaged(format!("invalid block name {}", block.name)))?;
@@ -118,21 +121,21 @@ impl Files<'_> {
 }
 
 /// Sends a backup, except for the last frame. Every piece is authenticated when it is decrypted.
-pub fn send(repository: &Indexed, id: &str, with_disks: bool) -> Result<(), BackupError> {
+pub fn send(repository: &IndexedRepository, id: &str, with_disks: bool) -> Result<(), BackupError> {
     let (snapshot, backup) = find(repository, id)?;
-    let files = Files { repository, snapshot };
+    let files = BackupTree { repository, snapshot };
     let sizes = files.sizes()?;
-    Frame::Backups(vec![backup]).send(&[])?;
-    Frame::Sizes(sizes.clone()).send(&[])?;
-    for file in files.list(&[ABOUT])? {
-        Frame::File(file.name.clone()).send(&files.content(&file)?)?;
+    WorkerFrame::Backups(vec![backup]).send(&[])?;
+    WorkerFrame::Sizes(sizes.clone()).send(&[])?;
+    for file in files.list(&[METADATA_DIR])? {
+        WorkerFrame::File(file.name.clone()).send(&files.content(&file)?)?;
     }
-    Frame::Done.send(&[])?;
+    WorkerFrame::Done.send(&[])?;
     for name in sizes.into_keys().filter(|_| with_disks) {
         let (disk, is_incremental) = (name.clone(), false);
-        Frame::Disk { name, is_incremental }.send(&[])?;
-        files.each_block(&disk, |start, block| {
-            Ok(Frame::Block(start).send(&files.content(&block)?)?)
+        WorkerFrame::Disk { name, is_incremental }.send(&[])?;
+        files.for_each_block(&disk, |start, block| {
+            Ok(WorkerFrame::Block(start).send(&files.content(&block)?)?)
         })?;
     }
     Ok(())

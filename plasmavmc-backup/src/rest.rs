@@ -11,14 +11,14 @@ use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBacke
 use serde::Deserialize;
 use ureq::Agent;
 
-use crate::error::{PATIENCE, failure};
+use crate::error::{TARGET_TIMEOUT, backend_error};
 
 const VERSION_2: &str = "application/vnd.x.restic.rest.v2";
 /// A server may close a connection that was idle, or restart.
-const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
+const RETRY_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 
 #[derive(Clone)]
-pub struct Rest {
+pub struct RestBackend {
     agent: Agent,
     /// Without the login, and with a slash at the end.
     url: String,
@@ -26,19 +26,19 @@ pub struct Rest {
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct ListedFile {
     name: String,
     size: u32,
 }
 
-impl Rest {
+impl RestBackend {
     pub fn new(url: &str) -> Result<Self, BackupError> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-        let (login, place) = rest
+        let (login, location) = rest
             .rsplit_once('@')
-            .map_or((None, rest), |(login, place)| (Some(login), place));
-        let url = format!("{scheme}://{}/", place.trim_end_matches('/'));
-        let agent = plasmavmc_storage::fetch::agent(&url, PATIENCE);
+            .map_or((None, rest), |(login, location)| (Some(login), location));
+        let url = format!("{scheme}://{}/", location.trim_end_matches('/'));
+        let agent = plasmavmc_storage::fetch::http_client(&url, TARGET_TIMEOUT);
         Ok(Self {
             agent: agent.map_err(|_| BackupError::Address(format!("rest:{url}")))?,
             url,
@@ -47,7 +47,13 @@ impl Rest {
     }
 
     /// The body of the answer. `None`: there is no such file.
-    pub fn ask(&self, method: &Method, path: &str, range: Option<&str>, body: &[u8]) -> RusticResult<Option<Vec<u8>>> {
+    pub fn request(
+        &self,
+        method: &Method,
+        path: &str,
+        range: Option<&str>,
+        body: &[u8],
+    ) -> RusticResult<Option<Vec<u8>>> {
         let once = || {
             let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
             let headers = [
@@ -65,9 +71,9 @@ impl Rest {
             let body = answer.body_mut().with_config().limit(u32::MAX.into()).read_to_vec()?;
             Ok::<_, ureq::Error>((answer.status(), body))
         };
-        let mut pauses = PAUSES.into_iter();
+        let mut pauses = RETRY_DELAYS.into_iter();
         loop {
-            let (problem, may_pass) = match once() {
+            let (problem, is_transient) = match once() {
                 Ok((status, body)) if status.is_success() => return Ok(Some(body)),
                 Ok((StatusCode::NOT_FOUND, _)) => return Ok(None),
                 Ok((StatusCode::FORBIDDEN, _)) if *method == Method::DELETE => {
@@ -76,26 +82,26 @@ impl Rest {
                 Ok((status, _)) => (status.to_string(), status.is_server_error()),
                 Err(error) => (error.to_string(), true),
             };
-            match pauses.next().filter(|_| may_pass) {
+            match pauses.next().filter(|_| is_transient) {
                 Some(pause) => std::thread::park_timeout(pause),
-                None => return Err(failure(format!("{method} {}{path}: {problem}", self.url))),
+                None => return Err(backend_error(format!("{method} {}{path}: {problem}", self.url))),
             }
         }
     }
 
     pub fn list_directory(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
-        let Some(listed) = self.ask(&Method::GET, &format!("{directory}/"), None, &[])? else {
+        let Some(listed) = self.request(&Method::GET, &format!("{directory}/"), None, &[])? else {
             return Ok(Vec::new());
         };
-        let listed: Option<Vec<Listed>> = serde_json::from_slice(&listed)
-            .map_err(|error| failure(format!("{} is not a restic REST server: {error}", self.url)))?;
+        let listed: Option<Vec<ListedFile>> = serde_json::from_slice(&listed)
+            .map_err(|error| backend_error(format!("{} is not a restic REST server: {error}", self.url)))?;
         let files = listed.into_iter().flatten();
         Ok(files
             .filter_map(|file| Some((file.name.parse().ok()?, file.size)))
             .collect())
     }
 
-    fn with_file(
+    fn request_file(
         &self,
         method: &Method,
         (kind, id): (FileType, &Id),
@@ -103,21 +109,21 @@ impl Rest {
         body: &[u8],
     ) -> RusticResult<Bytes> {
         let path = self.warmup_path(kind, id);
-        let found = self.ask(method, &path, range, body)?;
+        let found = self.request(method, &path, range, body)?;
         Ok(found
-            .ok_or_else(|| failure(format!("{}{path} is missing", self.url)))?
+            .ok_or_else(|| backend_error(format!("{}{path} is missing", self.url)))?
             .into())
     }
 }
 
-impl ReadBackend for Rest {
+impl ReadBackend for RestBackend {
     fn location(&self) -> String {
         self.url.clone()
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
         if kind == FileType::Config {
-            let found = self.ask(&Method::GET, kind.dirname(), None, &[])?;
+            let found = self.request(&Method::GET, kind.dirname(), None, &[])?;
             return Ok(found
                 .map(|config| (Id::default(), config.len() as u32))
                 .into_iter()
@@ -127,7 +133,7 @@ impl ReadBackend for Rest {
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.with_file(&Method::GET, (kind, id), None, &[])
+        self.request_file(&Method::GET, (kind, id), None, &[])
     }
 
     fn read_partial(&self, kind: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
@@ -135,7 +141,7 @@ impl ReadBackend for Rest {
             "bytes={offset}-{}",
             (u64::from(offset) + u64::from(length)).saturating_sub(1)
         );
-        self.with_file(&Method::GET, (kind, id), Some(&range), &[])
+        self.request_file(&Method::GET, (kind, id), Some(&range), &[])
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
@@ -146,18 +152,18 @@ impl ReadBackend for Rest {
     }
 }
 
-impl WriteBackend for Rest {
+impl WriteBackend for RestBackend {
     fn create(&self) -> RusticResult<()> {
-        self.ask(&Method::POST, "?create=true", None, &[]).map(drop)
+        self.request(&Method::POST, "?create=true", None, &[]).map(drop)
     }
 
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
         let body = content.slice().concat();
-        self.with_file(&Method::POST, (kind, id), None, &body).map(drop)
+        self.request_file(&Method::POST, (kind, id), None, &body).map(drop)
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.ask(&Method::DELETE, &self.warmup_path(kind, id), None, &[])
+        self.request(&Method::DELETE, &self.warmup_path(kind, id), None, &[])
             .map(drop)
     }
 }

@@ -8,40 +8,40 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use jiff::Zoned;
-use plasmavmc_storage::backups::{Backup, BackupError, Frame, Request};
-use plasmavmc_types::{Keep, Repository};
+use plasmavmc_storage::backups::{Backup, BackupError, WorkerFrame, WorkerRequest};
+use plasmavmc_types::{Repository, Retention};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
     CheckOptions, ConfigOptions, Credentials, KeepOptions, KeyOptions, PruneOptions, ReadSubsetOption,
     RepositoryBackends, RepositoryOptions,
 };
 
-use crate::backend::Backend;
+use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
-use crate::lock::Locks;
-use crate::read::{Opened, backup_of, find};
-use crate::watch::Watch;
+use crate::lock::RepositoryLocks;
+use crate::read::{OpenRepository, find, parse_backup};
+use crate::watchdog::TargetWatchdog;
 use crate::{read, write};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out the request on standard input.
 pub fn serve() -> ExitCode {
-    let watch = Arc::<Watch>::default();
+    let watch = Arc::<TargetWatchdog>::default();
     let (done, outcome) = sync_channel(1);
     let watched = Arc::clone(&watch);
     // The work may hang with its target for ever. It ends with the process.
-    let working = std::thread::Builder::new().spawn(move || drop(done.send(carry_out(&watched))));
+    let working = std::thread::Builder::new().spawn(move || drop(done.send(handle_request(&watched))));
     let last = loop {
-        match outcome.recv_timeout(LOOK_EVERY) {
+        match outcome.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(Ok(last)) => break last,
-            Ok(Err(error)) => break Frame::Failed(watch.explain(error)),
-            Err(RecvTimeoutError::Timeout) if working.is_ok() => match watch.problem() {
-                Some(problem) => break Frame::Failed(problem),
-                None if Frame::Alive.send(&[]).is_err() => return ExitCode::FAILURE,
+            Ok(Err(error)) => break WorkerFrame::Failed(watch.attribute_error(error)),
+            Err(RecvTimeoutError::Timeout) if working.is_ok() => match watch.fatal_error() {
+                Some(problem) => break WorkerFrame::Failed(problem),
+                None if WorkerFrame::Alive.send(&[]).is_err() => return ExitCode::FAILURE,
                 None => {}
             },
-            Err(_) => break Frame::Failed(BackupError::Worker("the process crashed".to_owned())),
+            Err(_) => break WorkerFrame::Failed(BackupError::Worker("the process crashed".to_owned())),
         }
     };
     last.send(&[]).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
@@ -49,10 +49,10 @@ pub fn serve() -> ExitCode {
 
 pub fn open(
     repository: &Repository,
-    watch: &Arc<Watch>,
+    watch: &Arc<TargetWatchdog>,
     creates: bool,
-) -> Result<(Opened, Locks, Arc<Backend>), BackupError> {
-    let backend = Arc::new(Backend::open(repository, Arc::clone(watch))?);
+) -> Result<(OpenRepository, RepositoryLocks, Arc<MonitoredBackend>), BackupError> {
+    let backend = Arc::new(MonitoredBackend::open(repository, Arc::clone(watch))?);
     let backends = RepositoryBackends::new(backend.clone(), None);
     let closed =
         rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(from_rustic)?;
@@ -62,9 +62,9 @@ pub fn open(
         None if creates => closed
             .init(&key, &KeyOptions::default(), &new_config())
             .map_err(from_rustic)?,
-        None => return Err(BackupError::NoRepository(repository.shown_url())),
+        None => return Err(BackupError::NoRepository(repository.redacted_url())),
     };
-    let locks = Locks::new(backend.lock_store(), &opened.key());
+    let locks = RepositoryLocks::new(backend.lock_store(), &opened.key());
     Ok((opened, locks, backend))
 }
 
@@ -78,42 +78,45 @@ fn new_config() -> ConfigOptions {
 }
 
 /// Returns the last frame of the answer.
-fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
-    let (repository, request) = match Frame::read(&mut io::stdin().lock())?.0 {
-        Frame::Request(repository, request) => (repository, request),
+fn handle_request(watch: &Arc<TargetWatchdog>) -> Result<WorkerFrame, BackupError> {
+    let (repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
+        WorkerFrame::Request(repository, request) => (repository, request),
         other => return Err(other.unexpected()),
     };
-    let (opened, locks, backend) = open(&repository, watch, request == Request::Create)?;
+    let (opened, locks, backend) = open(&repository, watch, request == WorkerRequest::Create)?;
     match request {
-        Request::Create => {}
-        Request::List => {
+        WorkerRequest::Create => {}
+        WorkerRequest::List => {
             let mut backups: Vec<Backup> = opened
                 .get_all_snapshots()
                 .map_err(from_rustic)?
                 .iter()
-                .filter_map(backup_of)
+                .filter_map(parse_backup)
                 .collect();
             backups.sort_by_key(|backup| backup.created_at_ms);
-            return Ok(Frame::Backups(backups));
+            return Ok(WorkerFrame::Backups(backups));
         }
-        Request::Read { id, with_disks } => read::send(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?,
-        Request::Write(new) => {
+        WorkerRequest::Read { id, with_disks } => {
+            read::send(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?
+        }
+        WorkerRequest::Write(new) => {
             return locks
-                .shared(watch, || write::save(opened, &backend, new))
-                .map(Frame::Saved);
+                .with_shared(watch, || write::save(opened, &backend, new))
+                .map(WorkerFrame::Saved);
         }
-        Request::Delete { id } => opened
+        WorkerRequest::Delete { id } => opened
             .delete_snapshots(&[find(&opened, &id)?.0.id])
             .map_err(from_rustic)?,
-        Request::Expire { vm, plan, keep } => {
+        WorkerRequest::Expire { vm, plan, keep } => {
             let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
-            snapshots.retain(|snapshot| backup_of(snapshot).is_some_and(|it| it.vm == vm && it.plan == plan.as_str()));
+            snapshots
+                .retain(|snapshot| parse_backup(snapshot).is_some_and(|it| it.vm == vm && it.plan == plan.as_str()));
             let old: Vec<_> = expired(snapshots, keep)?.iter().map(|snapshot| snapshot.id).collect();
             opened.delete_snapshots(&old).map_err(from_rustic)?;
         }
-        Request::Prune => locks.shared(watch, || prune(&opened))?,
-        Request::Check { reads_data } => check(&opened, CheckOptions::default().read_data(reads_data))?,
-        Request::CheckPart { part, parts } => {
+        WorkerRequest::Prune => locks.with_shared(watch, || prune(&opened))?,
+        WorkerRequest::Check { reads_data } => check(&opened, CheckOptions::default().read_data(reads_data))?,
+        WorkerRequest::CheckPart { part, parts } => {
             let subset = ReadSubsetOption::IdSubSet((part, parts));
             check(
                 &opened,
@@ -121,10 +124,10 @@ fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
             )?;
         }
     }
-    Ok(Frame::Done)
+    Ok(WorkerFrame::Done)
 }
 
-pub fn check(opened: &Opened, options: CheckOptions) -> Result<(), BackupError> {
+pub fn check(opened: &OpenRepository, options: CheckOptions) -> Result<(), BackupError> {
     let found = opened.check(options).map_err(from_rustic)?;
     found.is_ok().map_err(|_| {
         let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
@@ -136,10 +139,10 @@ pub fn check(opened: &Opened, options: CheckOptions) -> Result<(), BackupError> 
 }
 
 /// The backups that are not to be kept, for each VM and plan by itself.
-pub fn expired(snapshots: Vec<SnapshotFile>, keep: Keep) -> Result<Vec<SnapshotFile>, BackupError> {
+pub fn expired(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
     let mut groups = BTreeMap::<_, Vec<SnapshotFile>>::new();
     for snapshot in snapshots {
-        if let Some(backup) = backup_of(&snapshot) {
+        if let Some(backup) = parse_backup(&snapshot) {
             groups.entry((backup.vm, backup.plan)).or_default().push(snapshot);
         }
     }
@@ -161,7 +164,7 @@ pub fn expired(snapshots: Vec<SnapshotFile>, keep: Keep) -> Result<Vec<SnapshotF
 }
 
 /// Needs no exclusive lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
-pub fn prune(opened: &Opened) -> Result<(), BackupError> {
+pub fn prune(opened: &OpenRepository) -> Result<(), BackupError> {
     let options = PruneOptions::default();
     let plan = opened.prune_plan(&options).map_err(from_rustic)?;
     opened.prune(&options, plan).map_err(from_rustic)

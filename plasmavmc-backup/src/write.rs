@@ -12,29 +12,31 @@ use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use plasmavmc_storage::backups::{Backup, BackupError, Frame, NewBackup};
+use plasmavmc_storage::backups::{Backup, BackupError, NewBackup, WorkerFrame};
 use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
 use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
 
-use crate::backend::Backend;
+use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
-use crate::read::{ABOUT, DISKS, Files, Indexed, Opened, SIZES, backup_of, find};
+use crate::read::{
+    BackupTree, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, SIZES_FILE, find, parse_backup,
+};
 
 const README: &str = include_str!("README.txt");
 
-type Entry = RusticResult<ReadSourceEntry<Cursor<Vec<u8>>>>;
+type SourceEntry = RusticResult<ReadSourceEntry<Cursor<Vec<u8>>>>;
 
 /// The size and the time of each block of a disk in the parent, by its start. rustic takes a file with the same two for
 /// unchanged.
-type Blocks = BTreeMap<u64, (u64, Option<Timestamp>)>;
+type ParentBlocks = BTreeMap<u64, (u64, Option<Timestamp>)>;
 
-type Sizes = BTreeMap<String, u64>;
+type DiskSizes = BTreeMap<String, u64>;
 
-struct Source(Mutex<Option<Receiver<Entry>>>);
+struct ChannelSource(Mutex<Option<Receiver<SourceEntry>>>);
 
-impl ReadSource for Source {
+impl ReadSource for ChannelSource {
     type Open = Cursor<Vec<u8>>;
-    type Iter = IntoIter<Entry>;
+    type Iter = IntoIter<SourceEntry>;
 
     fn size(&self) -> RusticResult<Option<u64>> {
         Ok(None)
@@ -47,7 +49,10 @@ impl ReadSource for Source {
 
 /// The disks of a backup, with their sizes. Fails unless the repository has the files with all their data, whatever its
 /// index says.
-fn disks_of(repository: &Indexed, snapshot: SnapshotFile) -> Result<(Sizes, BTreeMap<String, Blocks>), BackupError> {
+fn verify_disks(
+    repository: &IndexedRepository,
+    snapshot: SnapshotFile,
+) -> Result<(DiskSizes, BTreeMap<String, ParentBlocks>), BackupError> {
     let packs: BTreeSet<PackId> = repository.list().map_err(from_rustic)?.collect();
     let is_stored = |piece: &DataId| match repository.get_index_entry(piece).map_err(from_rustic)?.pack {
         pack if packs.contains(&pack) => Ok(()),
@@ -56,16 +61,16 @@ fn disks_of(repository: &Indexed, snapshot: SnapshotFile) -> Result<(Sizes, BTre
              stores that data again"
         ))),
     };
-    let files = Files { repository, snapshot };
-    let (sizes, mut disks) = (files.sizes()?, BTreeMap::<String, Blocks>::new());
+    let files = BackupTree { repository, snapshot };
+    let (sizes, mut disks) = (files.sizes()?, BTreeMap::<String, ParentBlocks>::new());
     files
-        .list(&[ABOUT])?
+        .list(&[METADATA_DIR])?
         .iter()
         .flat_map(|file| file.content.iter().flatten())
         .try_for_each(is_stored)?;
     for name in sizes.keys() {
         let blocks = disks.entry(name.clone()).or_default();
-        files.each_block(name, |start, block| {
+        files.for_each_block(name, |start, block| {
             blocks.insert(start, (block.meta.size, block.meta.mtime));
             block.content.iter().flatten().try_for_each(is_stored)
         })?;
@@ -73,13 +78,13 @@ fn disks_of(repository: &Indexed, snapshot: SnapshotFile) -> Result<(Sizes, BTre
     Ok((sizes, disks))
 }
 
-pub fn save(opened: Opened, backend: &Backend, new: NewBackup) -> Result<Backup, BackupError> {
+pub fn save(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) -> Result<Backup, BackupError> {
     let repository = opened.to_indexed().map_err(from_rustic)?;
     // A parent that was deleted or is damaged is only a reason to read everything.
     let found = new
         .parent
         .as_deref()
-        .and_then(|id| disks_of(&repository, find(&repository, id).ok()?.0).ok());
+        .and_then(|id| verify_disks(&repository, find(&repository, id).ok()?.0).ok());
     let mut options = BackupOptions::default();
     options.parent_opts.force = found.is_none();
     options
@@ -87,7 +92,7 @@ pub fn save(opened: Opened, backend: &Backend, new: NewBackup) -> Result<Backup,
         .parents
         .extend(new.parent.clone().filter(|_| found.is_some()));
     let (sizes, parent) = found.unwrap_or_default();
-    Frame::Sizes(sizes).send(&[])?;
+    WorkerFrame::Sizes(sizes).send(&[])?;
     let time = Timestamp::from_millisecond(new.created_at_ms.cast_signed()).unwrap_or_default();
     let mut snapshot = SnapshotFile {
         time: time.to_zoned(TimeZone::system()),
@@ -99,14 +104,19 @@ pub fn save(opened: Opened, backend: &Backend, new: NewBackup) -> Result<Backup,
     let tags = tags.into_iter().chain(new.plan.map(|plan| format!("plan={plan}")));
     tags.for_each(|tag| snapshot.tags.add(tag));
     let (entries, taken) = sync_channel(1);
-    let feeder = Feeder {
+    let feeder = SnapshotFeeder {
         entries,
         time,
         fed: (0, 0),
     };
     let feeding = std::thread::Builder::new().spawn(move || feeder.feed(&new.sizes, parent))?;
     let snapshot = repository
-        .archive(&options, &Source(Mutex::new(Some(taken))), snapshot, &["/".into()])
+        .archive(
+            &options,
+            &ChannelSource(Mutex::new(Some(taken))),
+            snapshot,
+            &["/".into()],
+        )
         .map_err(from_rustic)?;
     let fed = feeding
         .join()
@@ -115,43 +125,43 @@ pub fn save(opened: Opened, backend: &Backend, new: NewBackup) -> Result<Backup,
         .summary
         .as_ref()
         .map(|it| (it.total_files_processed, it.total_bytes_processed));
-    let backup = backup_of(&snapshot).filter(|_| saved == Some(fed));
+    let backup = parse_backup(&snapshot).filter(|_| saved == Some(fed));
     let backup = backup.ok_or_else(|| {
         BackupError::Damaged(format!("expected to save {fed:?} files and bytes, but saved {saved:?}"))
     })?;
     // With the index as it is stored now.
-    disks_of(&repository.drop_index().to_indexed().map_err(from_rustic)?, snapshot)?;
+    verify_disks(&repository.drop_index().to_indexed().map_err(from_rustic)?, snapshot)?;
     backend.commit().map(|()| backup)
 }
 
 /// Turns the frames on standard input into the files of a snapshot.
-struct Feeder {
-    entries: SyncSender<Entry>,
+struct SnapshotFeeder {
+    entries: SyncSender<SourceEntry>,
     time: Timestamp,
     /// Files and bytes.
     fed: (u64, u64),
 }
 
-impl Feeder {
+impl SnapshotFeeder {
     fn feed(
         mut self,
         sizes: &BTreeMap<String, u64>,
-        mut parent: BTreeMap<String, Blocks>,
+        mut parent: BTreeMap<String, ParentBlocks>,
     ) -> Result<(u64, u64), BackupError> {
         let mut input = io::stdin().lock();
         let mut files = BTreeMap::from([
             ("README".to_owned(), README.as_bytes().to_vec()),
-            (SIZES.to_owned(), serde_json::to_vec(sizes)?),
+            (SIZES_FILE.to_owned(), serde_json::to_vec(sizes)?),
         ]);
-        let mut next = Frame::read(&mut input)?;
-        while let (Frame::File(name), data) = next {
+        let mut next = WorkerFrame::read(&mut input)?;
+        while let (WorkerFrame::File(name), data) = next {
             files.insert(name, data);
-            next = Frame::read(&mut input)?;
+            next = WorkerFrame::read(&mut input)?;
         }
         for (name, data) in files {
             // Without a parent's time, they are always read.
             self.add(
-                format!("/{ABOUT}/{name}"),
+                format!("/{METADATA_DIR}/{name}"),
                 data.len() as u64,
                 Some(Timestamp::now()),
                 Some(data),
@@ -159,7 +169,7 @@ impl Feeder {
         }
         for disk in sizes.keys() {
             let is_incremental = match &next.0 {
-                Frame::Disk { name, is_incremental } if name == disk => *is_incremental,
+                WorkerFrame::Disk { name, is_incremental } if name == disk => *is_incremental,
                 other => return Err(other.unexpected()),
             };
             let mut before = match parent.remove(disk) {
@@ -167,8 +177,8 @@ impl Feeder {
                 blocks => blocks.unwrap_or_default(),
             };
             loop {
-                next = Frame::read(&mut input)?;
-                let start = if let Frame::Block(start) = next.0 {
+                next = WorkerFrame::read(&mut input)?;
+                let start = if let WorkerFrame::Block(start) = next.0 {
                     start
                 } else {
                     u64::MAX
@@ -193,7 +203,7 @@ impl Feeder {
             }
         }
         match next.0 {
-            Frame::Done => Ok(self.fed),
+            WorkerFrame::Done => Ok(self.fed),
             other => Err(other.unexpected()),
         }
     }
@@ -222,5 +232,5 @@ impl Feeder {
 
 /// A directory for each GiB, so that the lists of those that have not changed are shared, too.
 fn block_path(disk: &str, start: u64) -> String {
-    format!("/{DISKS}/{disk}/{:06}/{:09}", start >> 30, start >> 20)
+    format!("/{DISKS_DIR}/{disk}/{:06}/{:09}", start >> 30, start >> 20)
 }

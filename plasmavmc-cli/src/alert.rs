@@ -14,13 +14,13 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
         AlertCommand::Show => {
             let alerts = context
                 .client
-                .ask("get the alert settings", GetAlertsRequest {})
+                .call("get the alert settings", GetAlertsRequest {})
                 .await?;
-            return context.screen.one(&alerts, || text(&alerts));
+            return context.screen.print_one(&alerts, || format_alerts(&alerts));
         }
         AlertCommand::Test => {
-            context.client.ask("send a test alert", TestAlertsRequest {}).await?;
-            context.screen.note("test alert sent");
+            context.client.call("send a test alert", TestAlertsRequest {}).await?;
+            context.screen.print_note("test alert sent");
             return Ok(());
         }
         AlertCommand::Webhook { url } => request.webhook = Some(unless_off(url)),
@@ -37,13 +37,13 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
             });
         }
     }
-    let alerts = context.client.ask("update the alert settings", request).await?;
-    context.screen.one(&alerts, || text(&alerts))?;
-    context.screen.note("to send a test alert: plasmavmc alert test");
+    let alerts = context.client.call("update the alert settings", request).await?;
+    context.screen.print_one(&alerts, || format_alerts(&alerts))?;
+    context.screen.print_note("to send a test alert: plasmavmc alert test");
     Ok(())
 }
 
-fn text(alerts: &Alerts) -> String {
+fn format_alerts(alerts: &Alerts) -> String {
     let webhook = Some(&alerts.webhook)
         .filter(|site| !site.is_empty())
         .map(|site| format!("{site}/..."));

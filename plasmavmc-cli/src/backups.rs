@@ -16,13 +16,13 @@ use crate::args::{
     AccessArgs, BackupCommand, Milestone, PlanArgs, PlanCommand, RestoreArgs, TargetCommand, WaitArgs, WhichBackup,
 };
 use crate::context::Context;
-use crate::failure::{Exit, Failure, subject_of};
-use crate::show::{age, backups_table, now_ms, plans_table, short_id, states_table, targets_table};
-use crate::vms::{confirm, current, reach, read_text, snapshots};
+use crate::failure::{ExitKind, Failure, subject_of};
+use crate::show::{age, backup_states_table, backups_table, now_ms, plans_table, short_id, targets_table};
+use crate::vms::{confirm, fetch_vm, read_text, snapshots, wait_for_milestone};
 use crate::{password, progress};
 
 /// The name of the target of a cluster that is restored, unless another one is given.
-const USUAL_TARGET: &str = "backups";
+const DEFAULT_TARGET: &str = "backups";
 /// A temporary VM has this label, with its id as the value.
 const OPEN_LABEL: &str = "backup-open";
 
@@ -33,12 +33,12 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
         BackupCommand::Plan(command) => plan(context, command).await,
         BackupCommand::Status => {
             let states = states(context).await?;
-            screen.list(&states, || states_table(&states, screen.colours, now_ms()))
+            screen.print_list(&states, || backup_states_table(&states, screen.colours, now_ms()))
         }
         BackupCommand::Create { vms, all, target, wait } => create(context, vms, all, &target.target, wait).await,
         BackupCommand::List { vm, target } => {
             let backups = list(context, vm.unwrap_or_default(), target.target).await?;
-            screen.list(&backups, || backups_table(&backups, screen.colours, now_ms()))
+            screen.print_list(&backups, || backups_table(&backups, screen.colours, now_ms()))
         }
         BackupCommand::Test { vm, target, wait } => {
             let request = TestBackupRequest {
@@ -48,7 +48,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             };
             finish(
                 context,
-                client.ask(&format!("test the backup of vm {vm}"), request).await?,
+                client.call(&format!("test the backup of vm {vm}"), request).await?,
                 wait,
             )
             .await
@@ -62,7 +62,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             no_start,
         } => {
             let name = target
-                .or(from.as_ref().map(|_| USUAL_TARGET.to_owned()))
+                .or(from.as_ref().map(|_| DEFAULT_TARGET.to_owned()))
                 .unwrap_or_default();
             if let Some(url) = from {
                 add_target(context, name.clone(), url, access).await?;
@@ -77,15 +77,15 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
                 id: backup.clone(),
                 target: target.target,
             };
-            client.ask_patiently("delete the backup", request).await?;
-            screen.note(&format!("deleted backup {backup}"));
+            client.call_slow("delete the backup", request).await?;
+            screen.print_note(&format!("deleted backup {backup}"));
             Ok(())
         }
     }
 }
 
 async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Result<(), Failure> {
-    progress::finish(context, operation, wait, |ended| {
+    progress::wait_or_detach(context, operation, wait, |ended| {
         format!("{}: {}", subject_of(ended), ended.step)
     })
     .await
@@ -93,16 +93,16 @@ async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Resu
 
 async fn states(context: &Context) -> Result<Vec<BackupState>, Failure> {
     let request = ListBackupStatesRequest::default();
-    Ok(context.client.ask("get the backup status", request).await?.states)
+    Ok(context.client.call("get the backup status", request).await?.states)
 }
 
 async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
     let request = ListBackupsRequest { id, target };
-    Ok(context.client.ask_patiently("list the backups", request).await?.backups)
+    Ok(context.client.call_slow("list the backups", request).await?.backups)
 }
 
 /// Goes on after a failure, and fails at the end. A single failure is returned as it is.
-async fn each<T>(
+async fn for_each_vm<T>(
     context: &Context,
     items: Vec<(String, T)>,
     work: impl AsyncFn(&str, T) -> Result<(), Failure>,
@@ -111,9 +111,9 @@ async fn each<T>(
     for (vm, item) in items {
         match work(&vm, item).await {
             Ok(()) => {}
-            Err(failure) if is_single || failure.exit() == Exit::Interrupted => return Err(failure),
+            Err(failure) if is_single || failure.exit() == ExitKind::Interrupted => return Err(failure),
             Err(failure) => {
-                context.screen.failure(&failure);
+                context.screen.print_error(&failure);
                 failed.push(vm);
             }
         }
@@ -121,8 +121,8 @@ async fn each<T>(
     if failed.is_empty() {
         return Ok(());
     }
-    let (what, exit) = (format!("failed for {}", failed.join(", ")), Exit::Failed);
-    Err(Failure::Backups { what, exit })
+    let (message, exit) = (format!("failed for {}", failed.join(", ")), ExitKind::Failed);
+    Err(Failure::Backups { message, exit })
 }
 
 async fn create(
@@ -142,33 +142,33 @@ async fn create(
             target: target.to_owned(),
             request_id: context.request_id_for(vm),
         };
-        match context.client.ask(&format!("back up vm {vm}"), request).await {
+        match context.client.call(&format!("back up vm {vm}"), request).await {
             // It has never run.
-            Err(Failure::Answered { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
-            begun => finish(context, begun?, wait).await,
+            Err(Failure::Rejected { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
+            started => finish(context, started?, wait).await,
         }
     };
-    each(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
+    for_each_vm(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
 }
 
 /// The backup that is meant, and whether its VM still exists.
 async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool), Failure> {
     let vm = &which.vm;
     let backups = list(context, vm.clone(), which.target.target.clone()).await?;
-    let existing = match current(context, "get the VM", vm).await {
-        Err(failure) if failure.exit() == Exit::NotFound => None,
+    let existing = match fetch_vm(context, "get the VM", vm).await {
+        Err(failure) if failure.exit() == ExitKind::NotFound => None,
         found => Some(found?.id),
     };
-    let is_meant = |backup: &VmBackup| {
+    let is_match = |backup: &VmBackup| {
         let id = which.backup.as_ref();
         id.is_none_or(|id| !id.is_empty() && backup.id.starts_with(id))
     };
     // An earlier VM may have had the same name.
     let exists = |backup: &VmBackup| existing.as_ref() == Some(&backup.vm_id);
-    let best = backups.into_iter().filter(is_meant).max_by_key(exists);
+    let best = backups.into_iter().filter(is_match).max_by_key(exists);
     let backup = best.ok_or_else(|| Failure::Backups {
-        what: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
-        exit: Exit::NotFound,
+        message: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
+        exit: ExitKind::NotFound,
     })?;
     let (id, age, exists) = (
         short_id(&backup.id),
@@ -177,14 +177,14 @@ async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool)
     );
     context
         .screen
-        .note(&format!("backup {id} of {} is {age} old", backup.vm_name));
+        .print_note(&format!("backup {id} of {} is {age} old", backup.vm_name));
     Ok((backup, exists))
 }
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (vm, (backup, exists)) = (&args.which.vm, find(context, &args.which).await?);
     if exists && args.new_name.is_none() && !args.yes {
-        snapshots::warn_of_undo(context, vm, &snapshots::all(context, vm).await?);
+        snapshots::warn_of_undo(context, vm, &snapshots::fetch_all(context, vm).await?);
         confirm(&format!(
             "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a \
              new VM instead.)"
@@ -201,19 +201,16 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         temporary: false,
     };
-    let operation = context
-        .client
-        .ask_patiently(&format!("restore vm {vm}"), request)
-        .await?;
-    progress::finish(context, operation, args.wait, restored).await
+    let operation = context.client.call_slow(&format!("restore vm {vm}"), request).await?;
+    progress::wait_or_detach(context, operation, args.wait, restored_message).await
 }
 
 /// Prints only the name of the temporary VM on standard output.
 async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
     let (backup, _) = find(context, which).await?;
     let name = format!("backup-{}", short_id(&backup.id));
-    let vm = match current(context, "get the VM", &name).await {
-        Err(failure) if failure.exit() == Exit::NotFound => {
+    let vm = match fetch_vm(context, "get the VM", &name).await {
+        Err(failure) if failure.exit() == ExitKind::NotFound => {
             let request = RestoreBackupRequest {
                 id: backup.id,
                 target: backup.target,
@@ -222,9 +219,11 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
                 request_id: context.request_id(),
                 ..RestoreBackupRequest::default()
             };
-            let begun = context.client.ask_patiently("open the backup", request).await?;
-            context.screen.note(&progress::to_end(context, begun).await?.step);
-            current(context, "get the VM", &name).await?
+            let started = context.client.call_slow("open the backup", request).await?;
+            context
+                .screen
+                .print_note(&progress::wait_for(context, started).await?.step);
+            fetch_vm(context, "get the VM", &name).await?
         }
         open_already => open_already?,
     };
@@ -240,34 +239,34 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
             id: vm.id.clone(),
             ..StartVmRequest::default()
         };
-        let starting = context.client.ask(&format!("start vm {name}"), start).await?;
-        progress::to_end(context, starting).await?;
+        let starting = context.client.call(&format!("start vm {name}"), start).await?;
+        progress::wait_for(context, starting).await?;
     }
-    context.screen.note(&format!(
+    context.screen.print_note(&format!(
         "  browse files:    plasmavmc guest exec {name} -- ls /etc\n  \
          copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
          without agent:   plasmavmc vm console {name}\n  \
          when done:       plasmavmc vm delete {name} --force"
     ));
     if spec.agent() != AgentPolicy::None {
-        reach(context, &name, Milestone::Agent).await?;
+        wait_for_milestone(context, &name, Milestone::Agent).await?;
     }
-    context.screen.one(&vm, || name.clone())
+    context.screen.print_one(&vm, || name.clone())
 }
 
-fn restored(ended: &Operation) -> String {
+fn restored_message(ended: &Operation) -> String {
     format!("restored {}: {}", ended.vm_name, ended.step)
 }
 
 async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
     let request = RestoreSettingsRequest { name: target.clone() };
-    let answer = context.client.ask_patiently("restore the settings", request).await?;
-    answer.notes.iter().for_each(|note| context.screen.note(note));
+    let answer = context.client.call_slow("restore the settings", request).await?;
+    answer.notes.iter().for_each(|note| context.screen.print_note(note));
     let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
     for vm in lost {
         context
             .screen
-            .note(&format!("skipping VM {}: no backup found in this target", vm.name));
+            .print_note(&format!("skipping VM {}: no backup found in this target", vm.name));
     }
     let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
         let request = RestoreBackupRequest {
@@ -277,13 +276,10 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
             request_id: context.request_id_for(name),
             ..RestoreBackupRequest::default()
         };
-        let operation = context
-            .client
-            .ask_patiently(&format!("restore vm {name}"), request)
-            .await?;
-        progress::finish(context, operation, WaitArgs { no_wait: false }, restored).await
+        let operation = context.client.call_slow(&format!("restore vm {name}"), request).await?;
+        progress::wait_or_detach(context, operation, WaitArgs { no_wait: false }, restored_message).await
     };
-    each(
+    for_each_vm(
         context,
         vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect(),
         restore,
@@ -291,7 +287,7 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
     .await?;
     context
         .screen
-        .note("restore complete: the cluster has all objects in the backups");
+        .print_note("restore complete: the cluster has all objects in the backups");
     Ok(())
 }
 
@@ -332,7 +328,7 @@ async fn add_target(
         credentials,
         is_append_only: access.append_only,
     };
-    context.client.ask_patiently("add the backup target", request).await
+    context.client.call_slow("add the backup target", request).await
 }
 
 async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure> {
@@ -341,13 +337,13 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
         TargetCommand::Add { name, url, access } => {
             let added = add_target(context, name.clone(), url, access).await?;
             if added.key.is_empty() {
-                return screen.one(&added, || format!("added backup target {name}"));
+                return screen.print_one(&added, || format!("added backup target {name}"));
             }
-            screen.note(&format!(
+            screen.print_note(&format!(
                 "Created backup target {name}. Its encryption key is shown only once:"
             ));
-            screen.one(&added, || added.key.clone())?;
-            screen.note(&format!(
+            screen.print_one(&added, || added.key.clone())?;
+            screen.print_note(&format!(
                 "If this cluster is lost, the backups cannot be read without this key. Store it \
                  outside the cluster, then run:\n  \
                  plasmavmc backup target confirm {name}\n  \
@@ -357,23 +353,23 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
         TargetCommand::Confirm { name } => {
             let key = password::read("Enter your saved copy of the key: ")?.trim().to_owned();
             client
-                .ask("confirm the key", ConfirmBackupKeyRequest { name, key })
+                .call("confirm the key", ConfirmBackupKeyRequest { name, key })
                 .await?;
-            screen.note("key confirmed");
+            screen.print_note("key confirmed");
         }
         TargetCommand::List => {
             let targets = client
-                .ask("list backup targets", GetBackupSettingsRequest {})
+                .call("list backup targets", GetBackupSettingsRequest {})
                 .await?
                 .targets;
-            screen.list(&targets, || targets_table(&targets, screen.colours))?;
+            screen.print_list(&targets, || targets_table(&targets, screen.colours))?;
         }
         TargetCommand::Check { name, read_data, wait } => {
             let request = CheckBackupTargetRequest {
                 name,
                 reads_data: read_data,
             };
-            finish(context, client.ask("check the backup target", request).await?, wait).await?;
+            finish(context, client.call("check the backup target", request).await?, wait).await?;
         }
         TargetCommand::Remove { name, yes } => {
             if !yes {
@@ -383,15 +379,15 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
                 ))?;
             }
             client
-                .ask("remove the backup target", RemoveBackupTargetRequest { name })
+                .call("remove the backup target", RemoveBackupTargetRequest { name })
                 .await?;
-            screen.note("removed the backup target; its repository is unchanged");
+            screen.print_note("removed the backup target; its repository is unchanged");
         }
     }
     Ok(())
 }
 
-fn plan_of(args: PlanArgs) -> BackupPlan {
+fn plan_from_args(args: PlanArgs) -> BackupPlan {
     BackupPlan {
         name: args.name,
         target: args.target.target,
@@ -408,22 +404,22 @@ fn plan_of(args: PlanArgs) -> BackupPlan {
         keep_monthly: args.keep_monthly,
         keep_yearly: args.keep_yearly,
         test_every_s: if args.no_test { 0 } else { args.test_every.as_secs() },
-        at_once: args.at_once,
+        parallel: args.parallel,
     }
 }
 
 async fn plan(context: &Context, command: PlanCommand) -> Result<(), Failure> {
     let client = &context.client;
     let settings = match command {
-        PlanCommand::Set(args) => client.ask("set the backup plan", plan_of(args)).await?,
-        PlanCommand::List => client.ask("list backup plans", GetBackupSettingsRequest {}).await?,
+        PlanCommand::Set(args) => client.call("set the backup plan", plan_from_args(args)).await?,
+        PlanCommand::List => client.call("list backup plans", GetBackupSettingsRequest {}).await?,
         PlanCommand::Delete { name } => {
             client
-                .ask("delete the backup plan", DeleteBackupPlanRequest { name })
+                .call("delete the backup plan", DeleteBackupPlanRequest { name })
                 .await?
         }
     };
     context
         .screen
-        .list(&settings.plans, || plans_table(&settings.plans, context.screen.colours))
+        .print_list(&settings.plans, || plans_table(&settings.plans, context.screen.colours))
 }

@@ -12,23 +12,23 @@ use plasmavmc_proto::api::{
 use plasmavmc_types::{Address, Timings};
 use tokio::time::{sleep, timeout};
 
-use crate::access::login::invitation_of;
+use crate::access::login::read_invitation;
 use crate::args::{ClusterCommand, RemoveArgs, SshKeysArgs, TimingsArgs, TokenArgs};
-use crate::client::may_go_on;
+use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::private_file::PrivateFile;
-use crate::show::{clock_time, members_table, status_text, timings_table};
-use crate::vms::{comment_of, confirm, keys_of};
+use crate::show::{format_timestamp, members_table, status_text, timings_table};
+use crate::vms::{confirm, key_comment, keys_from_arg};
 use crate::{migration, show, upgrade};
 
 /// How long a server may take for the next part of a backup.
-const BACKUP_GOES_ON_WITHIN: Duration = Duration::from_secs(60);
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the first heartbeat of a new host.
-const ALIVE_WITHIN: Duration = Duration::from_secs(5);
+const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a new key of the cluster means for people.
-const NEW_LOGINS: &str = "Remote users will need a new invitation.";
+const KEY_ROTATION_NOTICE: &str = "Remote users will need a new invitation.";
 
 pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     match command {
@@ -43,14 +43,14 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
             let members = status(context).await?.members;
             context
                 .screen
-                .list(&members, || members_table(&members, context.screen.colours))
+                .print_list(&members, || members_table(&members, context.screen.colours))
         }
         ClusterCommand::Balance { apply, per_hour } => migration::balance(context, apply, per_hour).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
         ClusterCommand::RotateCa { yes } => {
             if !yes {
-                confirm(&format!("Replace the cluster key? {NEW_LOGINS}"))?;
+                confirm(&format!("Replace the cluster key? {KEY_ROTATION_NOTICE}"))?;
             }
             rotate(context).await
         }
@@ -63,24 +63,24 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
 async fn status(context: &Context) -> Result<ClusterStatus, Failure> {
     context
         .client
-        .ask("get the cluster status", ClusterStatusRequest {})
+        .call("get the cluster status", ClusterStatusRequest {})
         .await
 }
 
 fn show(context: &Context, status: &ClusterStatus) -> Result<(), Failure> {
     context
         .screen
-        .one(status, || status_text(status, context.screen.colours))
+        .print_one(status, || status_text(status, context.screen.colours))
 }
 
 async fn init(context: &Context) -> Result<(), Failure> {
     let server = context.client.only_server("cluster init")?;
     let status = context
         .client
-        .ask(&format!("create a cluster on {server}"), InitRequest {})
+        .call(&format!("create a cluster on {server}"), InitRequest {})
         .await?;
-    show(context, &once_alive(context, status).await)?;
-    context.screen.note(
+    show(context, &wait_for_heartbeats(context, status).await)?;
+    context.screen.print_note(
         "\n\
              Cluster created.\n\
              Create a VM: plasmavmc vm create web --image debian-12\n\
@@ -89,10 +89,10 @@ async fn init(context: &Context) -> Result<(), Failure> {
     // The cluster is founded, also if this fails.
     let link = context
         .client
-        .ask("create a login link", CreateLoginLinkRequest {})
+        .call("create a login link", CreateLoginLinkRequest {})
         .await;
     if let Some(url) = link.iter().flat_map(|link| &link.urls).next() {
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "Web UI: {url}\nThis link works once. 'plasmavmc login --web' prints a new one."
         ));
     }
@@ -101,20 +101,20 @@ async fn init(context: &Context) -> Result<(), Failure> {
 
 async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
     let server = context.client.only_server("cluster join")?;
-    let invitation = invitation_of(invitation)?;
+    let invitation = read_invitation(invitation)?;
     let doing = format!("join {server} to the cluster");
     let request = JoinRequest {
         invitation: invitation.to_string(),
     };
-    let status = context.client.ask(&doing, request).await;
+    let status = context.client.call(&doing, request).await;
     let members: Vec<&str> = invitation.servers.iter().map(Address::as_str).collect();
-    let status = status.map_err(|failure| with_next_step(failure, &members.join(", ")))?;
-    show(context, &once_alive(context, status).await)
+    let status = status.map_err(|failure| with_join_remedies(failure, &members.join(", ")))?;
+    show(context, &wait_for_heartbeats(context, status).await)
 }
 
 /// Says what to do if no member of the cluster was found where the invitation leads. The server only says why.
-fn with_next_step(mut failure: Failure, members: &str) -> Failure {
-    if let Failure::Answered { answer, .. } = &mut failure {
+fn with_join_remedies(mut failure: Failure, members: &str) -> Failure {
+    if let Failure::Rejected { answer, .. } = &mut failure {
         let says = |words: &[&str]| words.iter().any(|word| answer.message.contains(*word));
         let is_unreachable = says(&["transport error", ": unreachable: ", "no response within"]);
         let is_outdated = says(&["another cluster", "is not part of a cluster"]);
@@ -136,9 +136,9 @@ fn with_next_step(mut failure: Failure, members: &str) -> Failure {
 }
 
 /// The status after the first heartbeat of a new host, which takes a moment. Before, the host is shown as missing.
-async fn once_alive(context: &Context, mut status: ClusterStatus) -> ClusterStatus {
-    let begun = Instant::now();
-    while status.hosts_alive < status.hosts && begun.elapsed() < ALIVE_WITHIN {
+async fn wait_for_heartbeats(context: &Context, mut status: ClusterStatus) -> ClusterStatus {
+    let started = Instant::now();
+    while status.hosts_online < status.hosts && started.elapsed() < FIRST_HEARTBEAT_TIMEOUT {
         sleep(Duration::from_millis(200)).await;
         if let Ok(now) = self::status(context).await {
             status = now;
@@ -153,18 +153,18 @@ async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
         valid_s,
         uses: args.uses,
     };
-    let made = context.client.ask("create a token", request).await?;
+    let made = context.client.call("create a token", request).await?;
     if context.screen.quiet {
         return show::print(&made.invitation);
     }
-    context.screen.one(&made, || {
+    context.screen.print_one(&made, || {
         let hosts = match args.uses {
             1 => "the new host".to_owned(),
             uses => format!("each of {uses} new hosts"),
         };
         format!(
             "On {hosts}, run as root (valid until {}):\n\n  plasmavmc cluster join {}",
-            clock_time(made.expires_at_ms),
+            format_timestamp(made.expires_at_ms),
             made.invitation
         )
     })
@@ -174,25 +174,25 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
     let not_written = |error| Failure::io(format!("write {}", file.display()), error);
     let mut backup = PrivateFile::create(file).map_err(not_written)?;
     let doing = "back up the cluster";
-    let broke_off = |why: String| Failure::BrokeOff {
-        doing: "the backup".to_owned(),
+    let broke_off = |why: String| Failure::StreamBroken {
+        action: "the backup".to_owned(),
         why,
     };
-    let mut parts = context.client.follow(doing, BackupRequest {}).await?;
+    let mut parts = context.client.open_stream(doing, BackupRequest {}).await?;
     loop {
-        match timeout(BACKUP_GOES_ON_WITHIN, parts.message()).await {
+        match timeout(BACKUP_IDLE_TIMEOUT, parts.message()).await {
             Ok(Ok(Some(part))) => backup.write(&part.data).map_err(not_written)?,
             Ok(Ok(None)) => break,
-            Ok(Err(status)) if may_go_on(&status) => return Err(broke_off(status.message().to_owned())),
+            Ok(Err(status)) if is_retryable(&status) => return Err(broke_off(status.message().to_owned())),
             Ok(Err(status)) => return Err(Failure::refused(doing, &status)),
             Err(_) => {
-                let why = format!("the server did not respond for {} s", BACKUP_GOES_ON_WITHIN.as_secs());
+                let why = format!("the server did not respond for {} s", BACKUP_IDLE_TIMEOUT.as_secs());
                 return Err(broke_off(why));
             }
         }
     }
-    backup.keep().map_err(not_written)?;
-    context.screen.note(&format!(
+    backup.persist().map_err(not_written)?;
+    context.screen.print_note(&format!(
         "saved to {}; to create a new cluster from this file: plasmavmc-server recover",
         file.display()
     ));
@@ -207,7 +207,7 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
             ""
         };
         let key = match args.stolen {
-            true => format!(" This also replaces the cluster key. {NEW_LOGINS}"),
+            true => format!(" This also replaces the cluster key. {KEY_ROTATION_NOTICE}"),
             false => String::new(),
         };
         confirm(&format!("Remove host {}{dead} from the cluster?{key}", args.host))?;
@@ -218,7 +218,7 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
     };
     let status = context
         .client
-        .ask(&format!("remove host {}", args.host), request)
+        .call(&format!("remove host {}", args.host), request)
         .await?;
     show(context, &status)?;
     match args.stolen {
@@ -229,8 +229,8 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
 
 async fn rotate(context: &Context) -> Result<(), Failure> {
     let doing = "replace the cluster key";
-    context.client.ask(doing, RotateAuthorityRequest {}).await?;
-    context.screen.note(
+    context.client.call(doing, RotateAuthorityRequest {}).await?;
+    context.screen.print_note(
         "\n\
          The cluster has a new key, and the old key is no longer valid. Create a new invitation \
          for each remote user: plasmavmc user remove NAME, then plasmavmc user add NAME --role \
@@ -241,18 +241,18 @@ async fn rotate(context: &Context) -> Result<(), Failure> {
 
 async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure> {
     let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let usual = Timings::default();
-    let scaled = |usual_ms: u64| args.scale.map(|scale| usual_ms * u64::from(scale));
+    let defaults = Timings::default();
+    let scaled = |default_ms: u64| args.scale.map(|scale| default_ms * u64::from(scale));
     let request = SetTimingsRequest {
-        heartbeat_ms: args.heartbeat.map(ms).or(scaled(usual.heartbeat_ms)),
-        freeze_after_ms: args.freeze_after.map(ms).or(scaled(usual.freeze_after_ms)),
-        failover_after_ms: args.failover_after.map(ms).or(scaled(usual.failover_after_ms)),
+        heartbeat_ms: args.heartbeat.map(ms).or(scaled(defaults.heartbeat_ms)),
+        freeze_after_ms: args.freeze_after.map(ms).or(scaled(defaults.freeze_after_ms)),
+        failover_after_ms: args.failover_after.map(ms).or(scaled(defaults.failover_after_ms)),
     };
-    let answer = context.client.ask("change the timings", request).await?;
+    let answer = context.client.call("change the timings", request).await?;
     context
         .screen
-        .one(&answer, || timings_table(&answer, context.screen.colours))?;
-    context.screen.note(
+        .print_one(&answer, || timings_table(&answer, context.screen.colours))?;
+    context.screen.print_note(
         "\n\
          Each host applies the new timings with its next heartbeat. To see which hosts are \
          pending: plasmavmc cluster status",
@@ -263,16 +263,16 @@ async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure
 async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
     let mut change = SetSshKeysRequest::default();
     for given in &args.add {
-        change.add.extend(keys_of("--add", given)?);
+        change.add.extend(keys_from_arg("--add", given)?);
     }
     let mut known = context
         .client
-        .ask("get the SSH keys", SetSshKeysRequest::default())
+        .call("get the SSH keys", SetSshKeysRequest::default())
         .await?;
     for given in &args.remove {
-        let is_meant = |key: &&String| *key == given || comment_of(key) == Some(given.as_str());
+        let is_match = |key: &&String| *key == given || key_comment(key) == Some(given.as_str());
         let before = change.remove.len();
-        change.remove.extend(known.ssh_keys.iter().filter(is_meant).cloned());
+        change.remove.extend(known.ssh_keys.iter().filter(is_match).cloned());
         if change.remove.len() == before {
             return Err(Failure::Usage(format!(
                 "SSH key {given} not found: 'plasmavmc cluster ssh-keys' lists the cluster's keys"
@@ -280,14 +280,14 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
         }
     }
     if change != SetSshKeysRequest::default() {
-        known = context.client.ask("change the SSH keys", change).await?;
+        known = context.client.call("change the SSH keys", change).await?;
     }
     if known.ssh_keys.is_empty() {
         context
             .screen
-            .note("no SSH keys: new VMs get the keys of the user who creates them");
+            .print_note("no SSH keys: new VMs get the keys of the user who creates them");
     }
-    context.screen.one(&known, || known.ssh_keys.join("\n"))
+    context.screen.print_one(&known, || known.ssh_keys.join("\n"))
 }
 
 #[cfg(test)]
@@ -300,8 +300,8 @@ mod tests {
     fn a_host_that_finds_no_member_of_the_cluster_is_told_what_to_do() {
         let check = |reason: &str, remedies: usize| {
             let status = Status::failed_precondition(format!("10.0.0.1:50051: {reason}"));
-            let failure = with_next_step(Failure::refused("join h2 to the cluster", &status), "10.0.0.1:50051");
-            let text = failure.for_people();
+            let failure = with_join_remedies(Failure::refused("join h2 to the cluster", &status), "10.0.0.1:50051");
+            let text = failure.to_text();
             assert!(text.contains(reason), "{text}");
             assert_eq!(text.matches("->").count(), remedies, "{text}");
         };

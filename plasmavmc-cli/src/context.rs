@@ -7,19 +7,19 @@ use plasmavmc_identity::Invitation;
 use plasmavmc_types::Address;
 
 use crate::args::Global;
-use crate::client::{ANSWER_WITHIN, Client, access_to, parse_server};
+use crate::client::{Client, RESPONSE_TIMEOUT, access_to, parse_server};
 use crate::failure::Failure;
 use crate::logins;
-use crate::show::Screen;
+use crate::show::Printer;
 
 /// The server of this machine.
-const LOCAL: &str = "127.0.0.1:50051";
+const LOCAL_SERVER: &str = "127.0.0.1:50051";
 
 /// The client for the cluster, and the output for the user.
 #[derive(Debug)]
 pub struct Context {
     pub client: Client,
-    pub screen: Screen,
+    pub screen: Printer,
     /// How long to wait for the end of the action, if the user set a limit.
     pub timeout: Option<Duration>,
     /// The directory with the keys of this host, if it is one.
@@ -28,22 +28,22 @@ pub struct Context {
 }
 
 impl Context {
-    pub fn new(global: &Global, screen: Screen) -> Result<Self, Failure> {
+    pub fn new(global: &Global, screen: Printer) -> Result<Self, Failure> {
         Self::with_logins(global, screen, &logins::load()?)
     }
 
     /// For commands about the host that they run on. It does not matter where the user is logged in.
-    pub fn of_this_host(global: &Global, screen: Screen) -> Result<Self, Failure> {
+    pub fn for_local_host(global: &Global, screen: Printer) -> Result<Self, Failure> {
         Self::with_logins(global, screen, &[])
     }
 
-    fn with_logins(global: &Global, screen: Screen, logins: &[Invitation]) -> Result<Self, Failure> {
+    fn with_logins(global: &Global, screen: Printer, logins: &[Invitation]) -> Result<Self, Failure> {
         let given = global.servers.iter().map(|text| text.trim());
         let mut addresses: Vec<&str> = given.filter(|text| !text.is_empty()).collect();
         if addresses.is_empty() {
             match logins.last() {
                 Some(login) => addresses.extend(login.servers.iter().map(Address::as_str)),
-                None => addresses.push(LOCAL),
+                None => addresses.push(LOCAL_SERVER),
             }
         }
         let mut servers = Vec::new();
@@ -52,7 +52,7 @@ impl Context {
             servers.push(server.with_access(access_to(address, logins, &global.authority)?));
         }
         Ok(Self {
-            client: Client::new(servers, global.timeout.unwrap_or(ANSWER_WITHIN)),
+            client: Client::new(servers, global.timeout.unwrap_or(RESPONSE_TIMEOUT)),
             screen,
             timeout: global.timeout,
             authority: global.authority.clone(),

@@ -7,19 +7,21 @@ use plasmavmc_proto::api::{ClusterStatusRequest, Event, WatchEventsRequest};
 use crate::args::EventsArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::node_of;
-use crate::resume::{End, Next, resumed};
+use crate::fields::to_node;
+use crate::resume::{StreamControl, StreamEnd, follow_resumable};
 use crate::show::event_line;
 
 /// The past events are complete after this much silence: the newest revision need not have an event.
-const PAST_IS_OVER_AFTER: Duration = Duration::from_secs(1);
+const HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
-    let show = |event: &Event| context.screen.streamed(|| node_of(event), || event_line(event));
+    let show = |event: &Event| context.screen.print_streamed(|| to_node(event), || event_line(event));
     if !args.follow {
-        let past = past(context, &args, args.from, PAST_IS_OVER_AFTER).await?;
+        let past = history(context, &args, args.from, HISTORY_IDLE_TIMEOUT).await?;
         if past.is_empty() {
-            context.screen.note("no recent events; use -f to follow new events");
+            context
+                .screen
+                .print_note("no recent events; use -f to follow new events");
         }
         return past.iter().try_for_each(show);
     }
@@ -28,20 +30,20 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
         let request = |from_revision| request(&args, from_revision);
         let each = |event: Event| {
             show(&event)?;
-            Ok(Next::From(event.resume_from))
+            Ok(StreamControl::Continue(event.resume_from))
         };
-        match resumed(&context.client, "follow the events", from, request, each).await? {
-            End::Enough => return Ok(()),
-            End::Ended => {
+        match follow_resumable(&context.client, "follow the events", from, request, each).await? {
+            StreamEnd::Stopped => return Ok(()),
+            StreamEnd::Closed => {
                 let why = "the server closed the stream".to_owned();
-                return Err(Failure::BrokeOff {
-                    doing: "following the events".to_owned(),
+                return Err(Failure::StreamBroken {
+                    action: "following the events".to_owned(),
                     why,
                 });
             }
-            End::Compacted if from == 0 => return Ok(()),
-            End::Compacted => {
-                context.screen.note(&format!(
+            StreamEnd::Compacted if from == 0 => return Ok(()),
+            StreamEnd::Compacted => {
+                context.screen.print_note(&format!(
                     "events since revision {from} are no longer available; showing new events:"
                 ));
                 from = 0;
@@ -60,15 +62,15 @@ fn request(args: &EventsArgs, from_revision: u64) -> WatchEventsRequest {
 }
 
 /// All events up to now, as far back as the store has them.
-pub async fn past(
+pub async fn history(
     context: &Context,
     args: &EventsArgs,
     from: Option<u64>,
-    silence: Duration,
+    idle_timeout: Duration,
 ) -> Result<Vec<Event>, Failure> {
     let now = context
         .client
-        .ask("get the current revision", ClusterStatusRequest {})
+        .call("get the current revision", ClusterStatusRequest {})
         .await?
         .revision;
     let mut events = Vec::new();
@@ -76,9 +78,9 @@ pub async fn past(
     let mut back = from.map_or(now.saturating_sub(1), |from| now.saturating_sub(from));
     loop {
         let begin = now.saturating_sub(back).max(1);
-        match read_past(context, args, begin, now, silence, &mut events).await? {
-            End::Compacted if from.is_none() && back > 1 => back /= 2,
-            End::Compacted => {
+        match read_history(context, args, begin, now, idle_timeout, &mut events).await? {
+            StreamEnd::Compacted if from.is_none() && back > 1 => back /= 2,
+            StreamEnd::Compacted => {
                 let oldest = "events from that revision are no longer available; omit --from".to_owned();
                 return if from.is_some() {
                     Err(Failure::Usage(oldest))
@@ -86,44 +88,49 @@ pub async fn past(
                     Ok(events)
                 };
             }
-            End::Enough | End::Ended => return Ok(events),
+            StreamEnd::Stopped | StreamEnd::Closed => return Ok(events),
         }
     }
 }
 
 /// The store records no times. If a past change contains none, its event has that of the event before it. For a guest
 /// agent, which answers long after its VM has started, this is wrong, so no time is shown.
-fn with_own_time(event: Event) -> Event {
+fn clear_inherited_time(event: Event) -> Event {
     match event.kind.as_str() {
         "vm.agent" => Event { at_ms: 0, ..event },
         _ => event,
     }
 }
 
-async fn read_past(
+async fn read_history(
     context: &Context,
     args: &EventsArgs,
     begin: u64,
     now: u64,
-    silence: Duration,
+    idle_timeout: Duration,
     events: &mut Vec<Event>,
-) -> Result<End, Failure> {
-    let opened = context.client.follow("read the events", request(args, begin)).await;
+) -> Result<StreamEnd, Failure> {
+    let opened = context
+        .client
+        .open_stream("read the events", request(args, begin))
+        .await;
     let mut stream = match opened {
         Ok(stream) => stream,
-        Err(Failure::Answered { answer, .. }) if answer.code == tonic::Code::OutOfRange => return Ok(End::Compacted),
+        Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::OutOfRange => {
+            return Ok(StreamEnd::Compacted);
+        }
         Err(failure) => return Err(failure),
     };
     loop {
-        match tokio::time::timeout(silence, stream.message()).await {
-            Err(_) | Ok(Ok(None)) => return Ok(End::Ended),
-            Ok(Ok(Some(event))) if event.revision > now => return Ok(End::Enough),
-            Ok(Ok(Some(event))) => events.push(with_own_time(event)),
-            Ok(Err(status)) if status.code() == tonic::Code::OutOfRange => return Ok(End::Compacted),
+        match tokio::time::timeout(idle_timeout, stream.message()).await {
+            Err(_) | Ok(Ok(None)) => return Ok(StreamEnd::Closed),
+            Ok(Ok(Some(event))) if event.revision > now => return Ok(StreamEnd::Stopped),
+            Ok(Ok(Some(event))) => events.push(clear_inherited_time(event)),
+            Ok(Err(status)) if status.code() == tonic::Code::OutOfRange => return Ok(StreamEnd::Compacted),
             Ok(Err(status)) => {
                 let why = status.message().to_owned();
-                return Err(Failure::BrokeOff {
-                    doing: "reading the events".to_owned(),
+                return Err(Failure::StreamBroken {
+                    action: "reading the events".to_owned(),
                     why,
                 });
             }
@@ -140,7 +147,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command};
     use crate::fake::{Fake, one};
-    use crate::show::Screen;
+    use crate::show::Printer;
 
     #[tokio::test]
     async fn a_past_event_without_a_time_of_its_own_shows_none() {
@@ -163,8 +170,8 @@ mod tests {
         let Some(Command::Events(args)) = cli.command else {
             panic!("no events");
         };
-        let context = Context::new(&cli.global, Screen::of(&cli.global)).unwrap();
-        let events = past(&context, &args, None, PAST_IS_OVER_AFTER).await.unwrap();
+        let context = Context::new(&cli.global, Printer::new(&cli.global)).unwrap();
+        let events = history(&context, &args, None, HISTORY_IDLE_TIMEOUT).await.unwrap();
         let lines: Vec<String> = events.iter().map(event_line).collect();
         assert_eq!(
             lines,

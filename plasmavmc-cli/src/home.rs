@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// The directory that an absolute path in this variable names, or else the one below HOME. `None` if neither is set.
-pub fn directory(variable: &str, below_home: &str) -> Option<PathBuf> {
+pub fn xdg_dir(variable: &str, below_home: &str) -> Option<PathBuf> {
     let read = |name: &str| {
         std::env::var_os(name)
             .map(PathBuf::from)

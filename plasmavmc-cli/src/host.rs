@@ -13,26 +13,26 @@ use crate::args::{HostCommand, LeavingVms, PoolCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::migration;
-use crate::migration::LOOK_EVERY;
-use crate::progress::{StepLine, interruptible};
-use crate::show::{fates_table, host_text, hosts_table, pools_table};
+use crate::migration::POLL_INTERVAL;
+use crate::progress::{ProgressLine, interruptible};
+use crate::show::{host_loss_table, host_text, hosts_table, pools_table};
 use crate::vms::snapshots;
 
 /// Extra time until killed VMs are gone and the cluster knows it.
-const GRACE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure> {
     let client = &context.client;
     match command {
         HostCommand::List { stale } => {
-            let hosts = client.ask("list hosts", ListHostsRequest { stale }).await?.hosts;
+            let hosts = client.call("list hosts", ListHostsRequest { stale }).await?.hosts;
             context
                 .screen
-                .list(&hosts, || hosts_table(&hosts, context.screen.colours))
+                .print_list(&hosts, || hosts_table(&hosts, context.screen.colours))
         }
         HostCommand::Get { host } => {
-            let doing = format!("get host {host}");
-            show(context, &client.ask(&doing, GetHostRequest { id: host }).await?)
+            let action = format!("get host {host}");
+            show(context, &client.call(&action, GetHostRequest { id: host }).await?)
         }
         HostCommand::Drain {
             host,
@@ -53,62 +53,62 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             show(context, &host)?;
             if !no_migrate {
                 let name = &host.name;
-                context.screen.note(&format!(
+                context.screen.print_note(&format!(
                     "\n\
                      {name} is empty. To return it to service: plasmavmc host activate {name}, \
                      then plasmavmc cluster balance"
                 ));
             }
-            note_replicas(context, &host.name).await?;
-            note_snapshots(context, &host.name).await
+            warn_about_replicas(context, &host.name).await?;
+            warn_about_snapshots(context, &host.name).await
         }
         HostCommand::PrepareShutdown {
             host,
             this_host: _,
             vms,
             migrate_for,
-            within,
+            guest_timeout,
             no_wait,
-        } => prepare_shutdown(context, host, vms, [migrate_for, within], no_wait).await,
+        } => prepare_shutdown(context, host, vms, [migrate_for, guest_timeout], no_wait).await,
         HostCommand::Activate { host } => {
-            let doing = format!("activate host {host}");
-            show(context, &client.ask(&doing, ActivateHostRequest { id: host }).await?)
+            let action = format!("activate host {host}");
+            show(context, &client.call(&action, ActivateHostRequest { id: host }).await?)
         }
     }
 }
 
 pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure> {
-    let doing = format!("simulate the failure of host {host}");
+    let action = format!("simulate the failure of host {host}");
     let fates = context
         .client
-        .ask(&doing, PredictHostLossRequest { id: host })
+        .call(&action, PredictHostLossRequest { id: host })
         .await?
         .vms;
     context
         .screen
-        .list(&fates, || fates_table(&fates, context.screen.colours))
+        .print_list(&fates, || host_loss_table(&fates, context.screen.colours))
 }
 
 pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     let PoolCommand::List { stale } = command;
     let hosts = context
         .client
-        .ask("list pools", ListHostsRequest { stale })
+        .call("list pools", ListHostsRequest { stale })
         .await?
         .hosts;
     let mut pools: Vec<Pool> = hosts.into_iter().flat_map(|host| host.pool_places).collect();
     pools.sort_by(|a, b| (&a.name, &a.host).cmp(&(&b.name, &b.host)));
     context
         .screen
-        .list(&pools, || pools_table(&pools, context.screen.colours))
+        .print_list(&pools, || pools_table(&pools, context.screen.colours))
 }
 
 /// Waits until the host is empty, if its VMs migrate. Fails if one stays.
 pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host, Failure> {
-    let (begun, migrates) = (Instant::now(), request.migrations != Some(0));
+    let (started, migrates) = (Instant::now(), request.migrations != Some(0));
     let host = context
         .client
-        .ask(&format!("drain host {}", request.id), request)
+        .call(&format!("drain host {}", request.id), request)
         .await?;
     if !migrates {
         return Ok(host);
@@ -116,12 +116,12 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
     let name = host.name.clone();
     let follows = timeout(
         context.timeout.unwrap_or(Duration::MAX),
-        migration::follow(context, host),
+        migration::follow_drain(context, host),
     );
     let Ok(host) = follows.await else {
         let vms = vms_on(context, &name).await?.into_iter().map(|vm| vm.name).collect();
-        let waited = Some(begun.elapsed());
-        return Err(Failure::StillThere {
+        let waited = Some(started.elapsed());
+        return Err(Failure::DrainIncomplete {
             host: name,
             vms,
             waited,
@@ -132,9 +132,9 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
         return wait_until_empty(context, host, Duration::ZERO).await;
     }
     for vm in &host.leaving {
-        context.screen.note(&vm.text);
+        context.screen.print_note(&vm.text);
     }
-    Err(Failure::StillThere {
+    Err(Failure::DrainIncomplete {
         host: host.name,
         vms: host.leaving.into_iter().map(|vm| vm.vm).collect(),
         waited: None,
@@ -152,7 +152,7 @@ async fn prepare_shutdown(
     if host.is_none() {
         context.client.only_server("--this-host")?;
     }
-    let doing = match &host {
+    let action = match &host {
         Some(host) => format!("prepare the shutdown of host {host}"),
         None => "prepare the shutdown of this host".to_owned(),
     };
@@ -167,9 +167,9 @@ async fn prepare_shutdown(
         migrate_ms: Some(u64::try_from(migrate_for.as_millis()).unwrap_or(u64::MAX)),
         local: false,
     };
-    let mut host = match context.client.ask(&doing, request.clone()).await {
-        Err(Failure::Nobody { .. }) if request.id.is_empty() => {
-            return power_off_locally(context, &doing, request, (!no_wait).then_some(within)).await;
+    let mut host = match context.client.call(&action, request.clone()).await {
+        Err(Failure::NoServerAvailable { .. }) if request.id.is_empty() => {
+            return power_off_locally(context, &action, request, (!no_wait).then_some(within)).await;
         }
         answer => answer?,
     };
@@ -182,7 +182,7 @@ async fn prepare_shutdown(
         host = interruptible(
             context,
             &remains,
-            until_all_have_left(context, host, migrate_for + within),
+            wait_for_evacuation(context, host, migrate_for + within),
         )
         .await?;
     }
@@ -192,23 +192,23 @@ async fn prepare_shutdown(
 /// Without a quorum nothing can be stored or moved, but guests can still power off. Waits for that for `within`.
 async fn power_off_locally(
     context: &Context,
-    doing: &str,
+    action: &str,
     request: PrepareHostShutdownRequest,
     within: Option<Duration>,
 ) -> Result<(), Failure> {
     let request = PrepareHostShutdownRequest { local: true, ..request };
-    let begun = Instant::now();
-    let mut line = StepLine::new(&context.screen);
+    let started = Instant::now();
+    let mut line = ProgressLine::new(&context.screen);
     let left = loop {
-        let left = context.client.ask(doing, request.clone()).await?.vms;
-        if left == 0 || within.is_none_or(|within| begun.elapsed() > within + GRACE) {
+        let left = context.client.call(action, request.clone()).await?.vms;
+        if left == 0 || within.is_none_or(|within| started.elapsed() > within + GRACE_PERIOD) {
             break left;
         }
-        line.say(format!("no quorum; waiting for guests to power off: {left}"));
-        sleep(LOOK_EVERY).await;
+        line.set_message(format!("no quorum; waiting for guests to power off: {left}"));
+        sleep(POLL_INTERVAL).await;
     };
     drop(line);
-    context.screen.note(&format!(
+    context.screen.print_note(&format!(
         "the cluster has no quorum, so no VM was moved. A shutdown request was sent to the guests \
          on this host; still running: {left}"
     ));
@@ -217,32 +217,33 @@ async fn power_off_locally(
 
 /// The host acts by itself, also without a quorum. So this goes on waiting while no server answers: what still runs at the
 /// end of this command is killed by the shutdown.
-async fn until_all_have_left(context: &Context, host: Host, within: Duration) -> Result<Host, Failure> {
-    let begun = Instant::now();
+async fn wait_for_evacuation(context: &Context, host: Host, within: Duration) -> Result<Host, Failure> {
+    let started = Instant::now();
     loop {
         let follows = timeout(
-            within.saturating_sub(begun.elapsed()),
-            migration::follow(context, host.clone()),
+            within.saturating_sub(started.elapsed()),
+            migration::follow_drain(context, host.clone()),
         );
         // What follows says how it ends.
         let _ = follows.await;
-        match wait_until_empty(context, host.clone(), within.saturating_sub(begun.elapsed())).await {
-            Err(Failure::Nobody { .. }) if begun.elapsed() < within => sleep(LOOK_EVERY).await,
+        match wait_until_empty(context, host.clone(), within.saturating_sub(started.elapsed())).await {
+            Err(Failure::NoServerAvailable { .. }) if started.elapsed() < within => sleep(POLL_INTERVAL).await,
             ended => return ended,
         }
     }
 }
 
 /// Names the VMs that would have no replica if this host were switched off now.
-async fn note_replicas(context: &Context, host: &str) -> Result<(), Failure> {
+async fn warn_about_replicas(context: &Context, host: &str) -> Result<(), Failure> {
     let needs_it = |vm: &Vm| {
         let elsewhere = |it: &Replication| it.in_sync.iter().filter(|other| *other != host).count();
-        vm.replication.as_ref().is_some_and(|it| elsewhere(it) < 2) && vm.spec.as_ref().is_some_and(|it| it.copies > 1)
+        vm.replication.as_ref().is_some_and(|it| elsewhere(it) < 2)
+            && vm.spec.as_ref().is_some_and(|it| it.replicas > 1)
     };
     let all = vms_on(context, "").await?.into_iter();
     let names: Vec<String> = all.filter(needs_it).map(|vm| vm.name).collect();
     if !names.is_empty() {
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "without {host}, these VMs have no replica yet: {}. Replicas are created \
              automatically if another host has capacity: 'plasmavmc vm get VM' shows the progress",
             names.join(", ")
@@ -252,16 +253,16 @@ async fn note_replicas(context: &Context, host: &str) -> Result<(), Failure> {
 }
 
 /// Names the snapshots of which a drained host keeps the only copy.
-async fn note_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
+async fn warn_about_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
     let has_copy = |vm: &Vm| {
         vm.replication
             .as_ref()
             .is_some_and(|it| it.in_sync.iter().any(|other| other == host))
     };
     for vm in vms_on(context, "").await?.into_iter().filter(has_copy) {
-        for snapshot in snapshots::all(context, &vm.name).await? {
+        for snapshot in snapshots::fetch_all(context, &vm.name).await? {
             if snapshot.hosts == [host] {
-                context.screen.note(&format!(
+                context.screen.print_note(&format!(
                     "{host} still has the only copy of snapshot {} of VM {}",
                     snapshot.name, vm.name
                 ));
@@ -274,30 +275,30 @@ async fn note_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
 /// Waits until no VM is left on a host: the VM list shows none there that may run, and the host's own heartbeat
 /// confirms it, if it still sends any.
 async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -> Result<Host, Failure> {
-    let begun = Instant::now();
-    let mut line = StepLine::new(&context.screen);
-    let doing = format!("list the remaining VMs on host {}", host.name);
+    let started = Instant::now();
+    let mut line = ProgressLine::new(&context.screen);
+    let action = format!("list the remaining VMs on host {}", host.name);
     loop {
         let left = vms_on(context, &host.name).await?.into_iter();
         let left: Vec<String> = left.map(|vm| vm.name).collect();
         host = context
             .client
-            .ask(&doing, GetHostRequest { id: host.id.clone() })
+            .call(&action, GetHostRequest { id: host.id.clone() })
             .await?;
         if left.is_empty() && (host.vms == 0 || host.state() == host::State::Fenced) {
             return Ok(host);
         }
-        if begun.elapsed() > within + GRACE {
-            return Err(Failure::StillThere {
+        if started.elapsed() > within + GRACE_PERIOD {
+            return Err(Failure::DrainIncomplete {
                 host: host.name,
                 vms: left,
-                waited: Some(begun.elapsed()),
+                waited: Some(started.elapsed()),
             });
         }
         if !left.is_empty() {
-            line.say(format!("waiting for VMs to leave {}: {}", host.name, left.join(", ")));
+            line.set_message(format!("waiting for VMs to leave {}: {}", host.name, left.join(", ")));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -320,8 +321,8 @@ pub async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
     };
     let mut vms = Vec::new();
     loop {
-        let doing = format!("list the VMs of host {host}");
-        let page = context.client.ask(&doing, request.clone()).await?;
+        let action = format!("list the VMs of host {host}");
+        let page = context.client.call(&action, request.clone()).await?;
         vms.extend(page.vms);
         if page.next_page_token.is_empty() {
             return Ok(vms);
@@ -331,5 +332,5 @@ pub async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
 }
 
 fn show(context: &Context, host: &Host) -> Result<(), Failure> {
-    context.screen.one(host, || host_text(host))
+    context.screen.print_one(host, || host_text(host))
 }

@@ -11,7 +11,7 @@ use crate::home;
 use crate::private_file::PrivateFile;
 
 fn path() -> Option<PathBuf> {
-    Some(home::directory("XDG_CONFIG_HOME", ".config")?.join("plasmavmc/logins"))
+    Some(home::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("plasmavmc/logins"))
 }
 
 pub fn load() -> Result<Vec<Invitation>, Failure> {
@@ -36,7 +36,7 @@ pub fn save(logins: &[Invitation]) -> Result<(), Failure> {
     let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| {
         let mut file = PrivateFile::create(&path)?;
         file.write(lines.as_bytes())?;
-        file.keep()
+        file.persist()
     });
     written.map_err(|error| Failure::io(format!("write {}", path.display()), error))
 }

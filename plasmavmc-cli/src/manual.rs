@@ -7,19 +7,19 @@ use clap_complete::Shell;
 
 use crate::args::Cli;
 use crate::failure::Failure;
-use crate::show::{self, Screen};
+use crate::show::{self, Printer};
 
-pub fn completions(shell: Shell) -> Result<(), Failure> {
+pub fn print_completions(shell: Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "plasmavmc", &mut script);
     show::print(&String::from_utf8_lossy(&script))
 }
 
-pub fn pages(dir: &Path, screen: Screen) -> Result<(), Failure> {
+pub fn write_pages(dir: &Path, screen: Printer) -> Result<(), Failure> {
     let doing = || format!("write manual pages to {}", dir.display());
     std::fs::create_dir_all(dir).map_err(|error| Failure::io(doing(), error))?;
     clap_mangen::generate_to(Cli::command(), dir).map_err(|error| Failure::io(doing(), error))?;
-    screen.note(&format!(
+    screen.print_note(&format!(
         "manual pages written; read them with: man -l {}",
         dir.join("plasmavmc.1").display()
     ));

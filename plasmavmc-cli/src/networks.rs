@@ -14,15 +14,17 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
     match command {
         NetworkCommand::List { stale } => {
             let networks = client
-                .ask("list networks", ListNetworksRequest { stale })
+                .call("list networks", ListNetworksRequest { stale })
                 .await?
                 .networks;
             let colours = context.screen.colours;
-            context.screen.list(&networks, || networks_table(&networks, colours))?;
+            context
+                .screen
+                .print_list(&networks, || networks_table(&networks, colours))?;
             if networks.iter().any(|network| !network.cards.is_empty()) {
                 let note = "a VM attached directly to its host's network card cannot reach that host; to \
                      use a bridge instead: sudo plasmavmc-server setup-bridge";
-                context.screen.note(note);
+                context.screen.print_note(note);
             }
             Ok(())
         }
@@ -35,7 +37,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             subnet,
             isolated,
         } => {
-            let doing = format!("create network {name}");
+            let action = format!("create network {name}");
             let network = Network {
                 name,
                 bridge: bridge.unwrap_or_default(),
@@ -47,22 +49,22 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
                 ..Network::default()
             };
             let request = CreateNetworkRequest { network: Some(network) };
-            show(context, client.ask(&doing, request).await?)
+            show(context, client.call(&action, request).await?)
         }
         NetworkCommand::Update { name, bridge, at } => {
-            let doing = format!("change network {name}");
+            let action = format!("change network {name}");
             let request = UpdateNetworkRequest {
                 name,
                 bridge: bridge.unwrap_or_default(),
                 bridges: at.into_iter().collect(),
             };
-            show(context, client.ask(&doing, request).await?)
+            show(context, client.call(&action, request).await?)
         }
         NetworkCommand::Delete { name } => {
-            let doing = format!("delete network {name}");
+            let action = format!("delete network {name}");
             let request = DeleteNetworkRequest { name: name.clone() };
-            client.ask(&doing, request).await?;
-            context.screen.note(&format!("deleted network {name}"));
+            client.call(&action, request).await?;
+            context.screen.print_note(&format!("deleted network {name}"));
             Ok(())
         }
     }
@@ -72,5 +74,5 @@ fn show(context: &Context, network: Network) -> Result<(), Failure> {
     let colours = context.screen.colours;
     context
         .screen
-        .one(&network, || networks_table(std::slice::from_ref(&network), colours))
+        .print_one(&network, || networks_table(std::slice::from_ref(&network), colours))
 }

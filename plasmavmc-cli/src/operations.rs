@@ -9,7 +9,7 @@ use crate::progress;
 use crate::show::{operation_text, operations_table};
 
 /// Number of operations per request.
-const PAGE: u32 = 200;
+const PAGE_SIZE: u32 = 200;
 
 pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
     match command {
@@ -17,23 +17,23 @@ pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
         OpCommand::Get { id } => {
             let operation = context
                 .client
-                .ask("get the operation", GetOperationRequest { id })
+                .call("get the operation", GetOperationRequest { id })
                 .await?;
             show(context, &operation)
         }
         OpCommand::Cancel { id } => {
             let operation = context
                 .client
-                .ask("cancel the operation", CancelOperationRequest { id })
+                .call("cancel the operation", CancelOperationRequest { id })
                 .await?;
             show(context, &operation)
         }
         OpCommand::Wait { id } => {
             let operation = context
                 .client
-                .ask("wait for the operation", GetOperationRequest { id })
+                .call("wait for the operation", GetOperationRequest { id })
                 .await?;
-            let ended = progress::to_end(context, operation).await?;
+            let ended = progress::wait_for(context, operation).await?;
             show(context, &ended)
         }
     }
@@ -42,28 +42,28 @@ pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
 fn show(context: &Context, operation: &Operation) -> Result<(), Failure> {
     context
         .screen
-        .one(operation, || operation_text(operation, context.screen.now_ms))
+        .print_one(operation, || operation_text(operation, context.screen.now_ms))
 }
 
 async fn list(context: &Context, args: OpListArgs) -> Result<(), Failure> {
     let vm = args.vm.unwrap_or_default();
-    let operations = all(context, &vm, args.all, args.limit).await?;
+    let operations = fetch_all(context, &vm, args.all, args.limit).await?;
     if operations.is_empty() {
-        context.screen.note(if args.all {
+        context.screen.print_note(if args.all {
             "no operations"
         } else {
             "no operations in progress; --all includes finished operations"
         });
     }
     let screen = &context.screen;
-    screen.list(&operations, || match operations.is_empty() {
+    screen.print_list(&operations, || match operations.is_empty() {
         true => String::new(),
         false => operations_table(&operations, screen.colours, screen.now_ms),
     })
 }
 
 /// Newest first, page by page.
-pub async fn all(context: &Context, vm: &str, ended: bool, limit: u32) -> Result<Vec<Operation>, Failure> {
+pub async fn fetch_all(context: &Context, vm: &str, ended: bool, limit: u32) -> Result<Vec<Operation>, Failure> {
     let mut operations: Vec<Operation> = Vec::new();
     let mut page_token = String::new();
     let limit = limit as usize;
@@ -71,10 +71,10 @@ pub async fn all(context: &Context, vm: &str, ended: bool, limit: u32) -> Result
         let request = ListOperationsRequest {
             vm: vm.to_owned(),
             include_ended: ended,
-            page_size: PAGE,
+            page_size: PAGE_SIZE,
             page_token: page_token.clone(),
         };
-        let page = context.client.ask("list operations", request).await?;
+        let page = context.client.call("list operations", request).await?;
         let is_last = page.next_page_token.is_empty() || page.next_page_token == page_token;
         operations.extend(page.operations);
         if is_last || operations.len() >= limit {

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 pub fn read(prompt: &str) -> Result<String, Failure> {
     let mut line = String::new();
     let read = match stdin().is_terminal() {
-        true => hidden(prompt, &mut line),
+        true => read_without_echo(prompt, &mut line),
         false => stdin().read_line(&mut line),
     };
     read.map_err(|error| Failure::io("read the password", error))?;
@@ -31,14 +31,14 @@ pub fn read_new() -> Result<String, Failure> {
     }
 }
 
-fn hidden(prompt: &str, line: &mut String) -> io::Result<usize> {
-    let usual = tcgetattr(stdin())?;
-    let mut silent = usual.clone();
+fn read_without_echo(prompt: &str, line: &mut String) -> io::Result<usize> {
+    let original = tcgetattr(stdin())?;
+    let mut silent = original.clone();
     silent.local_modes.remove(LocalModes::ECHO);
     silent.local_modes.insert(LocalModes::ECHONL);
     tcsetattr(stdin(), OptionalActions::Now, &silent)?;
     eprint!("{prompt}");
     let read = stdin().read_line(line);
-    tcsetattr(stdin(), OptionalActions::Now, &usual)?;
+    tcsetattr(stdin(), OptionalActions::Now, &original)?;
     read
 }

@@ -10,7 +10,7 @@ use crate::args::{PatchArgs, RebootWhen};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
-use crate::show::{Cell, Table, Tone};
+use crate::show::{Cell, CellStyle, Table};
 use crate::vms::all_vms;
 
 pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
@@ -35,9 +35,9 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    let operation = context.client.ask("patch guests", request).await?;
+    let operation = context.client.call("patch guests", request).await?;
     if operation.items.iter().any(|item| item.vm_id == own.id) {
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "this command is running in {}, so that VM is patched last and is not rebooted",
             own.name
         ));
@@ -48,9 +48,9 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
     let print = |ended: &Operation| {
         context
             .screen
-            .one(ended, || table(&ended.items, args.dry_run, context.screen.colours))
+            .print_one(ended, || table(&ended.items, args.dry_run, context.screen.colours))
     };
-    let ended = progress::to_end(context, operation).await;
+    let ended = progress::wait_for(context, operation).await;
     if let Err(Failure::Operation { operation }) = &ended {
         print(operation)?;
     }
@@ -61,13 +61,13 @@ fn table(items: &[OperationItem], is_dry_run: bool, colours: bool) -> String {
     let mut table = Table::new(&["VM", "RESULT", "UPDATES", "REBOOT", "NOTE"]);
     for item in items {
         let (result, tone) = match (item.state(), item.patch) {
-            (State::Done, None) => ("skipped", Tone::Faint),
-            (State::Done, Some(patch)) if patch.updates == 0 && !patch.rebooted => ("up to date", Tone::Good),
-            (State::Done, _) if is_dry_run => ("has updates", Tone::Warning),
-            (State::Done, _) => ("patched", Tone::Good),
-            (State::Failed, _) => ("failed", Tone::Bad),
-            (State::Cancelled, _) => ("cancelled", Tone::Warning),
-            _ => ("not started", Tone::Warning),
+            (State::Done, None) => ("skipped", CellStyle::Faint),
+            (State::Done, Some(patch)) if patch.updates == 0 && !patch.rebooted => ("up to date", CellStyle::Good),
+            (State::Done, _) if is_dry_run => ("has updates", CellStyle::Warning),
+            (State::Done, _) => ("patched", CellStyle::Good),
+            (State::Failed, _) => ("failed", CellStyle::Bad),
+            (State::Cancelled, _) => ("cancelled", CellStyle::Warning),
+            _ => ("not started", CellStyle::Warning),
         };
         let reboot = match item.patch {
             Some(patch) if patch.rebooted => "done",
@@ -75,16 +75,16 @@ fn table(items: &[OperationItem], is_dry_run: bool, colours: bool) -> String {
             _ => "",
         };
         let note = item.error.as_ref().map_or(&item.result, |error| &error.message);
-        table.row(vec![
+        table.add_row(vec![
             item.subject.as_str().into(),
-            Cell::toned(result, tone),
+            Cell::styled(result, tone),
             item.patch
                 .map_or_else(|| "".into(), |patch| Cell::number(patch.updates)),
             reboot.into(),
             note.as_str().into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 /// Whether this command runs in that VM. Only root may read the id that QEMU gives to the machine.
@@ -93,10 +93,10 @@ fn is_this_machine(vm: &Vm) -> bool {
         return id.trim().eq_ignore_ascii_case(&vm.id);
     }
     let mut nics = vm.spec.iter().flat_map(|spec| &spec.nics);
-    nics.any(|nic| !nic.mac.is_empty() && has_card(Path::new("/sys/class/net"), &nic.mac))
+    nics.any(|nic| !nic.mac.is_empty() && has_nic(Path::new("/sys/class/net"), &nic.mac))
 }
 
-fn has_card(links: &Path, mac: &str) -> bool {
+fn has_nic(links: &Path, mac: &str) -> bool {
     let links = std::fs::read_dir(links).into_iter().flatten().flatten();
     let mut macs = links.filter_map(|link| std::fs::read_to_string(link.path().join("address")).ok());
     macs.any(|found| found.trim().eq_ignore_ascii_case(mac))

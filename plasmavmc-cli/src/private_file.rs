@@ -45,7 +45,7 @@ impl PrivateFile {
     }
 
     /// Gives it its name, and replaces an older file.
-    pub fn keep(self) -> io::Result<()> {
+    pub fn persist(self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.partial, &self.path)
     }
@@ -75,7 +75,7 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"old");
         let mut file = PrivateFile::create(&path).unwrap();
         file.write(b"new").unwrap();
-        file.keep().unwrap();
+        file.persist().unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);

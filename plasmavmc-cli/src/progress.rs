@@ -12,25 +12,25 @@ use plasmavmc_proto::api::operation::State;
 use plasmavmc_proto::api::{GetOperationRequest, Operation, Progress};
 
 use crate::args::{Form, WaitArgs};
-use crate::client::may_go_on;
+use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::{Failure, subject_of};
-use crate::show::{Screen, item_line};
+use crate::show::{Printer, item_line};
 
 /// Added to the cluster's own limit. After that, something is wrong with the clock or the cluster.
-const GRACE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Limit for an operation without a deadline.
-const LONGEST: Duration = Duration::from_secs(3600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to look for a server that knows the state of the operation.
-const RECONNECT_WITHIN: Duration = Duration::from_secs(60);
-const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
-pub fn has_ended(operation: &Operation) -> bool {
+pub fn is_finished(operation: &Operation) -> bool {
     matches!(operation.state(), State::Done | State::Failed | State::Cancelled)
 }
 
 /// Waits until the operation has succeeded and prints the result, or only prints how to wait for it.
-pub async fn finish(
+pub async fn wait_or_detach(
     context: &Context,
     operation: Operation,
     wait: WaitArgs,
@@ -40,42 +40,42 @@ pub async fn finish(
     if wait.no_wait {
         return detach(context, &operation);
     }
-    let ended = to_end(context, operation).await?;
-    if screen.quiet && screen.form == Form::Table {
+    let ended = wait_for(context, operation).await?;
+    if screen.quiet && screen.format == Form::Table {
         return Ok(());
     }
-    screen.one(&ended, || text(&ended))
+    screen.print_one(&ended, || text(&ended))
 }
 
 /// Prints how to wait for an operation.
 pub fn detach(context: &Context, operation: &Operation) -> Result<(), Failure> {
-    context.screen.note(&format!(
+    context.screen.print_note(&format!(
         "running in the background; to wait: plasmavmc op wait {}",
         operation.id
     ));
-    context.screen.one(operation, || operation.id.clone())
+    context.screen.print_one(operation, || operation.id.clone())
 }
 
 /// Waits until the operation has succeeded. Any other end is a failure.
-pub async fn to_end(context: &Context, operation: Operation) -> Result<Operation, Failure> {
-    to_end_with(context, operation, StepLine::new(&context.screen)).await
+pub async fn wait_for(context: &Context, operation: Operation) -> Result<Operation, Failure> {
+    wait_with_line(context, operation, ProgressLine::new(&context.screen)).await
 }
 
 /// The same without its steps, for one of several operations.
-pub async fn to_end_silently(context: &Context, operation: Operation) -> Result<Operation, Failure> {
-    let line = StepLine {
+pub async fn wait_silently(context: &Context, operation: Operation) -> Result<Operation, Failure> {
+    let line = ProgressLine {
         spinner: None,
         template: "",
-        speaks: false,
-        shown: String::new(),
+        is_enabled: false,
+        last_message: String::new(),
         reported_items: BTreeSet::new(),
     };
-    to_end_with(context, operation, line).await
+    wait_with_line(context, operation, line).await
 }
 
-async fn to_end_with(context: &Context, operation: Operation, mut line: StepLine) -> Result<Operation, Failure> {
-    let begun = Instant::now();
-    let limit = context.timeout.unwrap_or_else(|| limit_of(&operation));
+async fn wait_with_line(context: &Context, operation: Operation, mut line: ProgressLine) -> Result<Operation, Failure> {
+    let started = Instant::now();
+    let limit = context.timeout.unwrap_or_else(|| wait_timeout(&operation));
     let mut last = operation;
     let outcome = tokio::select! {
         outcome = tokio::time::timeout(limit, watch(context, &mut last, &mut line)) => outcome.ok(),
@@ -84,7 +84,7 @@ async fn to_end_with(context: &Context, operation: Operation, mut line: StepLine
     match outcome {
         None => Err(Failure::StillRunning {
             operation: Box::new(last),
-            waited: begun.elapsed(),
+            waited: started.elapsed(),
         }),
         Some(Err(Failure::Interrupted { .. })) => Err(Failure::Interrupted {
             operation: Some(Box::new(last)),
@@ -109,89 +109,89 @@ pub async fn interruptible<T>(
         outcome = steps => outcome,
     };
     if matches!(outcome, Err(Failure::Interrupted { .. })) {
-        context.screen.note(remains);
+        context.screen.print_note(remains);
     }
     outcome
 }
 
 /// Both times come from the clock of another machine, so only their difference is used.
-fn limit_of(operation: &Operation) -> Duration {
+fn wait_timeout(operation: &Operation) -> Duration {
     match operation.deadline_ms.checked_sub(operation.created_at_ms) {
-        Some(ms) if operation.deadline_ms > 0 => Duration::from_millis(ms).saturating_add(GRACE),
-        _ => LONGEST,
+        Some(ms) if operation.deadline_ms > 0 => Duration::from_millis(ms).saturating_add(GRACE_PERIOD),
+        _ => DEFAULT_TIMEOUT,
     }
 }
 
 /// Follows the operation, and switches servers if necessary.
-async fn watch(context: &Context, last: &mut Operation, line: &mut StepLine) -> Result<(), Failure> {
-    let doing = format!("wait for {} {}", last.kind, subject_of(last));
-    let mut heard = Instant::now();
+async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine) -> Result<(), Failure> {
+    let action = format!("wait for {} {}", last.kind, subject_of(last));
+    let mut last_contact = Instant::now();
     loop {
         line.show(last);
-        if has_ended(last) {
+        if is_finished(last) {
             return Ok(());
         }
         let request = GetOperationRequest { id: last.id.clone() };
-        match context.client.follow(&doing, request).await {
+        match context.client.open_stream(&action, request).await {
             Ok(mut stream) => loop {
                 match stream.message().await {
                     Ok(Some(operation)) => {
-                        heard = Instant::now();
+                        last_contact = Instant::now();
                         *last = operation;
                         line.show(last);
-                        if has_ended(last) {
+                        if is_finished(last) {
                             return Ok(());
                         }
                     }
                     Ok(None) => break,
-                    Err(status) if may_go_on(&status) => {
+                    Err(status) if is_retryable(&status) => {
                         // A step may take long without any message.
-                        heard = Instant::now();
+                        last_contact = Instant::now();
                         break;
                     }
                     Err(status) => {
-                        return Err(Failure::BrokeOff {
-                            doing,
+                        return Err(Failure::StreamBroken {
+                            action,
                             why: status.message().to_owned(),
                         });
                     }
                 }
             },
             // The only server of a small cluster may be restarting.
-            Err(Failure::Nobody { .. }) if heard.elapsed() < RECONNECT_WITHIN => {}
+            Err(Failure::NoServerAvailable { .. }) if last_contact.elapsed() < RECONNECT_TIMEOUT => {}
             Err(failure) => return Err(failure),
         }
-        if heard.elapsed() >= RECONNECT_WITHIN {
-            let why = format!("no server responded for {} s", RECONNECT_WITHIN.as_secs());
-            return Err(Failure::BrokeOff { doing, why });
+        if last_contact.elapsed() >= RECONNECT_TIMEOUT {
+            let why = format!("no server responded for {} s", RECONNECT_TIMEOUT.as_secs());
+            return Err(Failure::StreamBroken { action, why });
         }
-        tokio::time::sleep(RECONNECT_PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// On a terminal one line that is updated, otherwise a line for every step.
-pub struct StepLine {
+pub struct ProgressLine {
     spinner: Option<ProgressBar>,
     /// How the spinner looks now.
     template: &'static str,
-    speaks: bool,
-    shown: String,
+    is_enabled: bool,
+    last_message: String,
     reported_items: BTreeSet<usize>,
 }
 
-impl StepLine {
-    pub fn new(screen: &Screen) -> Self {
-        let speaks = !screen.quiet && screen.form == Form::Table;
-        let is_updated = speaks && screen.is_live;
+impl ProgressLine {
+    pub fn new(screen: &Printer) -> Self {
+        let is_enabled = !screen.quiet && screen.format == Form::Table;
+        let is_updated = is_enabled && screen.is_terminal;
         let spinner = is_updated.then(|| ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()));
         let mut line = Self {
             spinner,
             template: "",
-            speaks,
-            shown: String::new(),
+            is_enabled,
+            last_message: String::new(),
             reported_items: BTreeSet::new(),
         };
-        line.advance(Progress::default());
+        line.set_progress(Progress::default());
         if let Some(spinner) = &line.spinner {
             spinner.enable_steady_tick(Duration::from_millis(120));
         }
@@ -200,19 +200,19 @@ impl StepLine {
 
     fn show(&mut self, operation: &Operation) {
         for (index, item) in operation.items.iter().enumerate() {
-            if self.speaks && item.state() == State::Done && self.reported_items.insert(index) {
-                self.above(|| drop(writeln!(std::io::stderr(), "{}", item_line(item))));
+            if self.is_enabled && item.state() == State::Done && self.reported_items.insert(index) {
+                self.print_above(|| drop(writeln!(std::io::stderr(), "{}", item_line(item))));
             }
         }
         // The caller reports the result.
-        if self.spinner.is_some() || !has_ended(operation) {
-            self.say(step_text(operation));
-            self.advance(operation.progress.unwrap_or_default());
+        if self.spinner.is_some() || !is_finished(operation) {
+            self.set_message(step_text(operation));
+            self.set_progress(operation.progress.unwrap_or_default());
         }
     }
 
     /// Shows on a terminal how much of the step is done.
-    pub fn advance(&mut self, progress: Progress) {
+    pub fn set_progress(&mut self, progress: Progress) {
         let Some(spinner) = &self.spinner else { return };
         let template = match (progress.done_bytes, progress.total_bytes) {
             // It may need several lines to say what a VM waits for.
@@ -232,7 +232,7 @@ impl StepLine {
     }
 
     /// Lets something else print, above the line.
-    pub fn above(&self, print: impl FnOnce()) {
+    pub fn print_above(&self, print: impl FnOnce()) {
         match &self.spinner {
             Some(spinner) => spinner.suspend(print),
             None => print(),
@@ -240,8 +240,8 @@ impl StepLine {
     }
 
     /// Prints the text, unless it was the last one printed.
-    pub fn say(&mut self, text: String) {
-        if !self.speaks || text == self.shown {
+    pub fn set_message(&mut self, text: String) {
+        if !self.is_enabled || text == self.last_message {
             return;
         }
         match &self.spinner {
@@ -250,11 +250,11 @@ impl StepLine {
                 let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{text}\n").as_bytes());
             }
         }
-        self.shown = text;
+        self.last_message = text;
     }
 }
 
-impl Drop for StepLine {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if let Some(spinner) = &self.spinner {
             spinner.finish_and_clear();
@@ -293,9 +293,9 @@ mod tests {
             deadline_ms,
             ..Operation::default()
         };
-        assert_eq!(limit_of(&operation(1_000, 121_000)), Duration::from_secs(150));
-        assert_eq!(limit_of(&operation(1_000, 0)), LONGEST);
-        assert_eq!(limit_of(&operation(0, 0)), LONGEST);
+        assert_eq!(wait_timeout(&operation(1_000, 121_000)), Duration::from_secs(150));
+        assert_eq!(wait_timeout(&operation(1_000, 0)), DEFAULT_TIMEOUT);
+        assert_eq!(wait_timeout(&operation(0, 0)), DEFAULT_TIMEOUT);
     }
 
     #[test]

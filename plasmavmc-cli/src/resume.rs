@@ -4,65 +4,67 @@ use std::time::{Duration, Instant};
 
 use tonic::Code;
 
-use crate::client::{Client, Follow, may_go_on};
+use crate::client::{Client, StreamingCall, is_retryable};
 use crate::failure::Failure;
 
 /// How long to look for a server that can continue the stream.
-const RECONNECT_WITHIN: Duration = Duration::from_secs(60);
-const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// What to do after a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum StreamControl {
     /// Continue; after a break, resume after this revision.
-    From(u64),
-    Enough,
+    Continue(u64),
+    Stop,
 }
 
 /// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    Enough,
+pub enum StreamEnd {
+    Stopped,
     /// The server closed the stream normally.
-    Ended,
+    Closed,
     /// The store no longer has the requested revision.
     Compacted,
 }
 
 /// Follows a stream from a revision on, and resumes it after breaks.
-pub async fn resumed<Q: Follow>(
+pub async fn follow_resumable<Q: StreamingCall>(
     client: &Client,
-    doing: &str,
+    action: &str,
     mut from: u64,
     request: impl Fn(u64) -> Q,
-    mut each: impl FnMut(Q::Item) -> Result<Next, Failure>,
-) -> Result<End, Failure> {
-    let mut heard = Instant::now();
+    mut on_item: impl FnMut(Q::Item) -> Result<StreamControl, Failure>,
+) -> Result<StreamEnd, Failure> {
+    let mut last_contact = Instant::now();
     loop {
-        let mut stream = match client.follow(doing, request(from)).await {
+        let mut stream = match client.open_stream(action, request(from)).await {
             Ok(stream) => stream,
-            Err(Failure::Nobody { .. }) if from > 0 && heard.elapsed() < RECONNECT_WITHIN => {
-                tokio::time::sleep(RECONNECT_PAUSE).await;
+            Err(Failure::NoServerAvailable { .. }) if from > 0 && last_contact.elapsed() < RECONNECT_TIMEOUT => {
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
-            Err(Failure::Answered { answer, .. }) if answer.code == Code::OutOfRange => return Ok(End::Compacted),
+            Err(Failure::Rejected { answer, .. }) if answer.code == Code::OutOfRange => {
+                return Ok(StreamEnd::Compacted);
+            }
             Err(failure) => return Err(failure),
         };
         loop {
             match stream.message().await {
                 Ok(Some(item)) => {
-                    heard = Instant::now();
-                    match each(item)? {
-                        Next::From(revision) => from = from.max(revision),
-                        Next::Enough => return Ok(End::Enough),
+                    last_contact = Instant::now();
+                    match on_item(item)? {
+                        StreamControl::Continue(revision) => from = from.max(revision),
+                        StreamControl::Stop => return Ok(StreamEnd::Stopped),
                     }
                 }
-                Ok(None) => return Ok(End::Ended),
-                Err(status) if status.code() == Code::OutOfRange => return Ok(End::Compacted),
-                Err(status) if may_go_on(&status) && heard.elapsed() < RECONNECT_WITHIN => break,
-                Err(status) => return Err(Failure::refused(doing, &status)),
+                Ok(None) => return Ok(StreamEnd::Closed),
+                Err(status) if status.code() == Code::OutOfRange => return Ok(StreamEnd::Compacted),
+                Err(status) if is_retryable(&status) && last_contact.elapsed() < RECONNECT_TIMEOUT => break,
+                Err(status) => return Err(Failure::refused(action, &status)),
             }
         }
-        tokio::time::sleep(RECONNECT_PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }

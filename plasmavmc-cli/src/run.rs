@@ -9,15 +9,15 @@ use clap::{ColorChoice, CommandFactory, FromArgMatches};
 use crate::access::{login, user};
 use crate::args::{Cli, Command};
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::show::Screen;
+use crate::failure::{ExitKind, Failure};
+use crate::show::Printer;
 use crate::{
     app, bundle, cluster, convert, doctor, environments, events, first_steps, guests, host, images, kv, manual,
     networks, operations, patch, vms, volume,
 };
 
 /// Commands of the server's own program, which people also look for here.
-const OF_SERVER: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
+const SERVER_COMMANDS: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
 
 /// The body of `main`. It is here so that the futures of all commands are compiled once, with this library.
 pub fn main() -> anyhow::Result<ExitCode> {
@@ -30,23 +30,27 @@ pub fn main() -> anyhow::Result<ExitCode> {
 }
 
 /// Runs one command line.
-pub async fn run(line: impl IntoIterator<Item = OsString>) -> Exit {
+pub async fn run(line: impl IntoIterator<Item = OsString>) -> ExitKind {
     let line: Vec<OsString> = line.into_iter().collect();
     let cli = match parse(&line) {
         Ok(cli) => cli,
         Err(error) => {
             // Clap reports help and version as errors too. If the output is closed, the text is lost.
             let _ = error.print();
-            return if error.use_stderr() { Exit::Usage } else { Exit::Ok };
+            return if error.use_stderr() {
+                ExitKind::Usage
+            } else {
+                ExitKind::Ok
+            };
         }
     };
-    let screen = Screen::of(&cli.global);
-    match carry_out(cli, screen).await {
-        Ok(()) => Exit::Ok,
+    let screen = Printer::new(&cli.global);
+    match dispatch(cli, screen).await {
+        Ok(()) => ExitKind::Ok,
         Err(failure) => {
             let exit = failure.exit();
-            if exit != Exit::Ok {
-                screen.failure(&failure);
+            if exit != ExitKind::Ok {
+                screen.print_error(&failure);
             }
             exit
         }
@@ -62,7 +66,7 @@ fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
 
 fn with_tip(mut error: clap::Error) -> clap::Error {
     let typed = match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(typed)) if OF_SERVER.contains(&typed.as_str()) => typed.clone(),
+        Some(ContextValue::String(typed)) if SERVER_COMMANDS.contains(&typed.as_str()) => typed.clone(),
         _ => return error,
     };
     let tip = format!(
@@ -73,17 +77,17 @@ fn with_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
-async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
+async fn dispatch(cli: Cli, screen: Printer) -> Result<(), Failure> {
     let command = match cli.command {
         None => return first_steps::print(),
-        Some(Command::Completions { shell }) => return manual::completions(shell),
-        Some(Command::Man { dir }) => return manual::pages(&dir, screen),
+        Some(Command::Completions { shell }) => return manual::print_completions(shell),
+        Some(Command::Man { dir }) => return manual::write_pages(&dir, screen),
         Some(Command::Schema) => return environments::print_schema(),
         Some(Command::Convert(args)) => return convert::run(&args, screen),
         Some(command) => command,
     };
     let context = match command.is_about_this_host() {
-        true => Context::of_this_host(&cli.global, screen)?,
+        true => Context::for_local_host(&cli.global, screen)?,
         false => Context::new(&cli.global, screen)?,
     };
     match command {

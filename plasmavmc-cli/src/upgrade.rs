@@ -15,15 +15,15 @@ use crate::args::UpgradeArgs;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
-use crate::progress::StepLine;
-use crate::vms::{confirm, is_asked};
+use crate::progress::ProgressLine;
+use crate::vms::{confirm, is_interactive};
 
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
-const IS_AWAY: &str = "the host is unreachable, so nothing was installed. To skip it, specify the other hosts with \
+const UNREACHABLE_MESSAGE: &str = "the host is unreachable, so nothing was installed. To skip it, specify the other hosts with \
      --host";
 
-struct Upgrade<'a> {
+struct PackageUpload<'a> {
     context: &'a Context,
     sha256: String,
     /// The hosts that are to be upgraded.
@@ -31,7 +31,7 @@ struct Upgrade<'a> {
 }
 
 pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
-    if !args.yes && !is_asked() {
+    if !args.yes && !is_interactive() {
         return Err(Failure::Usage(
             "an upgrade cannot be undone and requires confirmation, but no terminal is available: \
              add --yes"
@@ -40,10 +40,10 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     }
     let file = tokio::fs::read(&args.file).await;
     let file = file.map_err(|error| Failure::io(format!("read {}", args.file.display()), error))?;
-    let upgrade = Upgrade {
+    let upgrade = PackageUpload {
         context,
         sha256: Sha256::digest(&file).iter().map(|byte| format!("{byte:02x}")).collect(),
-        hosts: selected(context, &args.hosts).await?,
+        hosts: select_hosts(context, &args.hosts).await?,
     };
     let names: Vec<&str> = upgrade.hosts.iter().map(|host| host.name.as_str()).collect();
     if !args.yes {
@@ -58,7 +58,7 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         version = upgrade
             .send(host, &file)
             .await
-            .map_err(|failure| objection(host, failure))?
+            .map_err(|failure| upload_error(host, failure))?
             .version;
     }
     let request = UpgradeClusterRequest {
@@ -69,8 +69,8 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    match progress::to_end(context, context.client.ask("upgrade", request).await?).await {
-        Ok(ended) => context.screen.one(&ended, || {
+    match progress::wait_for(context, context.client.call("upgrade", request).await?).await {
+        Ok(ended) => context.screen.print_one(&ended, || {
             format!("version {version} is running on {}", names.join(", "))
         }),
         Err(failure) => Err(failed_host(context, &failure).await.unwrap_or(failure)),
@@ -88,7 +88,7 @@ async fn failed_host(context: &Context, failure: &Failure) -> Option<Failure> {
         .find(|item| item.state() != operation::State::Done)?;
     let host = context
         .client
-        .ask(
+        .call(
             "get the host",
             GetHostRequest {
                 id: item.subject.clone(),
@@ -108,23 +108,23 @@ async fn failed_host(context: &Context, failure: &Failure) -> Option<Failure> {
 }
 
 /// Fails if one of the hosts is offline.
-async fn selected(context: &Context, named: &[String]) -> Result<Vec<Host>, Failure> {
+async fn select_hosts(context: &Context, named: &[String]) -> Result<Vec<Host>, Failure> {
     let client = &context.client;
-    let mut hosts = client.ask("list hosts", ListHostsRequest::default()).await?.hosts;
+    let mut hosts = client.call("list hosts", ListHostsRequest::default()).await?.hosts;
     let mut ids = Vec::new();
     for name in named {
-        ids.push(client.ask("upgrade", GetHostRequest { id: name.clone() }).await?.id);
+        ids.push(client.call("upgrade", GetHostRequest { id: name.clone() }).await?.id);
     }
     hosts.retain(|host| named.is_empty() || ids.contains(&host.id));
-    let status = client.ask("get the cluster status", ClusterStatusRequest {}).await?;
-    let is_away = |host: &&Host| !status.members.iter().any(|it| it.name == host.name && it.is_reachable);
-    if let Some(host) = hosts.iter().find(is_away) {
-        return Err(problem(host, IS_AWAY));
+    let status = client.call("get the cluster status", ClusterStatusRequest {}).await?;
+    let is_unreachable = |host: &&Host| !status.members.iter().any(|it| it.name == host.name && it.is_reachable);
+    if let Some(host) = hosts.iter().find(is_unreachable) {
+        return Err(upgrade_error(host, UNREACHABLE_MESSAGE));
     }
     Ok(hosts)
 }
 
-impl Upgrade<'_> {
+impl PackageUpload<'_> {
     fn request(&self, host: &Host) -> PackageRequest {
         PackageRequest {
             id: host.name.clone(),
@@ -133,31 +133,31 @@ impl Upgrade<'_> {
     }
 
     async fn get(&self, host: &Host) -> Result<HostPackage, Failure> {
-        self.context.client.ask("upgrade", self.request(host)).await
+        self.context.client.call("upgrade", self.request(host)).await
     }
 
     async fn send(&self, host: &Host, file: &[u8]) -> Result<HostPackage, Failure> {
-        let known = self.get(host).await?;
-        if matches!(known.state(), State::Installing | State::Runs) {
-            return Ok(known);
+        let existing = self.get(host).await?;
+        if matches!(existing.state(), State::Installing | State::Runs) {
+            return Ok(existing);
         }
-        let mut line = StepLine::new(&self.context.screen);
-        line.say(format!("{}: uploading and verifying the package", host.name));
+        let mut line = ProgressLine::new(&self.context.screen);
+        line.set_message(format!("{}: uploading and verifying the package", host.name));
         let mut package = Some(self.request(host));
-        let pieces = file
-            .chunks(PIECE_BYTES)
+        let chunks = file
+            .chunks(CHUNK_BYTES)
             .chain([&[][..]])
             .map(|data| SendPackageRequest {
                 package: package.take(),
                 data: data.to_vec(),
             });
-        let pieces = stream::iter(pieces.collect::<Vec<_>>());
+        let chunks = stream::iter(chunks.collect::<Vec<_>>());
         // The server answers after the whole file, which takes longer than a call usually may.
         let channel = self
             .context
             .client
-            .go_round("upgrade", None, |channel, _| ready(Ok(channel)));
-        let answer = UpgradeServiceClient::new(channel.await?).send_package(pieces).await;
+            .try_servers("upgrade", None, |channel, _| ready(Ok(channel)));
+        let answer = UpgradeServiceClient::new(channel.await?).send_package(chunks).await;
         Ok(answer
             .map_err(|status| Failure::refused("upgrade", &status))?
             .into_inner())
@@ -165,19 +165,19 @@ impl Upgrade<'_> {
 }
 
 /// Why a host does not take the package.
-fn objection(host: &Host, failure: Failure) -> Failure {
+fn upload_error(host: &Host, failure: Failure) -> Failure {
     match failure {
-        Failure::Nobody { .. } => problem(host, IS_AWAY),
-        Failure::Answered { doing, mut answer } => {
+        Failure::NoServerAvailable { .. } => upgrade_error(host, UNREACHABLE_MESSAGE),
+        Failure::Rejected { action, mut answer } => {
             // It only says that another host has answered.
             answer.reason.clear();
-            Failure::Answered { doing, answer }
+            Failure::Rejected { action, answer }
         }
         other => other,
     }
 }
 
-fn problem(host: &Host, problem: &str) -> Failure {
+fn upgrade_error(host: &Host, problem: &str) -> Failure {
     Failure::Upgrade {
         host: host.name.clone(),
         problem: problem.to_owned(),

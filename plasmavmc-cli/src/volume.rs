@@ -24,21 +24,21 @@ pub async fn run(context: &Context, command: VolumeCommand) -> Result<(), Failur
 }
 
 async fn list(context: &Context, request: ListVolumesRequest) -> Result<(), Failure> {
-    let listed = context.client.ask("list volumes", request).await?;
+    let listed = context.client.call("list volumes", request).await?;
     let (volumes, screen) = (&listed.volumes, &context.screen);
-    screen.one(&listed, || volumes_table(volumes, screen.colours, screen.now_ms))?;
+    screen.print_one(&listed, || volumes_table(volumes, screen.colours, screen.now_ms))?;
     if volumes.is_empty() {
-        screen.note("no volumes");
+        screen.print_note("no volumes");
     }
     let kept = volumes.iter().filter(|volume| !volume.take_over.is_empty());
     let kept: BTreeMap<&str, &str> = kept
         .map(|volume| (volume.take_over.as_str(), volume.vm.as_str()))
         .collect();
     for (options, vm) in kept {
-        screen.note(&format!("to attach the kept disks of {vm} to a new VM: {options}"));
+        screen.print_note(&format!("to attach the kept disks of {vm} to a new VM: {options}"));
     }
     for missing in &listed.missing {
-        screen.note(&format!("the list is incomplete: {missing}"));
+        screen.print_note(&format!("the list is incomplete: {missing}"));
     }
     Ok(())
 }
@@ -51,8 +51,8 @@ async fn delete(context: &Context, volumes: Vec<(String, String)>, yes: bool) ->
     for (pool, name) in volumes {
         let volume = format!("{pool}/{name}");
         let request = DeleteVolumeRequest { pool, name };
-        context.client.ask(&format!("delete volume {volume}"), request).await?;
-        context.screen.note(&format!("deleted volume {volume}"));
+        context.client.call(&format!("delete volume {volume}"), request).await?;
+        context.screen.print_note(&format!("deleted volume {volume}"));
     }
     Ok(())
 }

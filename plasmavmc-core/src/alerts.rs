@@ -7,81 +7,93 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HostId, VmId, VmState};
 
-use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
-use crate::replicas::Known;
-use crate::view::{ClusterView, Heard};
+use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
+use crate::replicas::ReplicaSet;
+use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible;
 use crate::vms::visible::HostState;
 
 /// A pool is low with less than this part free, until it has somewhat more again.
-const LOW_PERCENT: [u64; 2] = [15, 18];
-const CLOCK_OFF_MS: u64 = 30_000;
+const LOW_SPACE_PERCENT: [u64; 2] = [15, 18];
+const MAX_CLOCK_SKEW_MS: u64 = 30_000;
 
 /// All problems now. `clocks` says how far the clocks of other hosts are from this one's.
 pub fn problems(
     view: &ClusterView,
-    heard: &Heard,
+    heartbeat_ages: &HeartbeatAges,
     clocks: &BTreeMap<HostId, u64>,
     open: &BySubject<String>,
     now_ms: u64,
 ) -> BySubject<Problem> {
     let mut found = crate::backups::problems(view, now_ms);
     found.extend(crate::snapshots::problems(view));
-    let mut add = |subject: String, after_ms: u64, text: String| found.insert(subject, Problem { text, after_ms });
+    let mut add = |subject: String, delay_ms: u64, text: String| found.insert(subject, Problem { text, delay_ms });
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {
-        let (name, shown) = (view.host_name(*id), visible::host(view, heard, *id));
-        if matches!(shown.state, HostState::Silent | HostState::Fenced) && !shown.is_away() {
-            add(format!("host {name}"), SHORT_MS, format!("host {name} is offline"));
+        let (name, status) = (view.host_name(*id), visible::host(view, heartbeat_ages, *id));
+        if matches!(status.state, HostState::Silent | HostState::Fenced) && !status.is_planned_offline() {
+            add(
+                format!("host {name}"),
+                SHORT_DELAY_MS,
+                format!("host {name} is offline"),
+            );
         }
-        if let Some(off_ms) = clocks.get(id).filter(|off_ms| **off_ms > CLOCK_OFF_MS) {
+        if let Some(skew_ms) = clocks.get(id).filter(|skew_ms| **skew_ms > MAX_CLOCK_SKEW_MS) {
             let text = format!(
                 "the clock of host {name} differs from the leader's by {} s",
-                off_ms / 1000
+                skew_ms / 1000
             );
-            add("clocks".to_owned(), LONG_MS, text);
+            add("clocks".to_owned(), LONG_DELAY_MS, text);
         }
         let Some(facts) = host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value.facts) else {
             continue;
         };
         if let Some(warning) = &facts.kvm_problem {
-            add(format!("KVM on {name}"), LONG_MS, format!("host {name}: {warning}"));
+            add(
+                format!("KVM on {name}"),
+                LONG_DELAY_MS,
+                format!("host {name}: {warning}"),
+            );
         }
-        for (pool, place) in &facts.pool_places {
+        for (pool, info) in &facts.pool_places {
             let subject = format!("pool {pool} on {name}");
-            if place.free_mb * 100 < place.size_mb * LOW_PERCENT[usize::from(open.contains_key(&subject))] {
+            if info.free_mb * 100 < info.size_mb * LOW_SPACE_PERCENT[usize::from(open.contains_key(&subject))] {
                 let text = format!(
                     "{subject} is low on space: {} of {} MiB free",
-                    place.free_mb, place.size_mb
+                    info.free_mb, info.size_mb
                 );
-                add(subject, SHORT_MS, text);
+                add(subject, SHORT_DELAY_MS, text);
             }
         }
     }
     for id in view.vms.keys() {
-        let Some((kind, after_ms, what)) = of_vm(view, heard, *id) else {
+        let Some((kind, delay_ms, what)) = vm_problem(view, heartbeat_ages, *id) else {
             continue;
         };
         add(
             format!("{kind} {id}"),
-            after_ms,
+            delay_ms,
             format!("VM {} {what}", view.vm_name(*id)),
         );
     }
     found
 }
 
-fn of_vm(view: &ClusterView, heard: &Heard, id: VmId) -> Option<(&'static str, u64, String)> {
+fn vm_problem(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Option<(&'static str, u64, String)> {
     let spec = view.vms.get(&id)?.record.as_ref()?.value.spec();
-    let shown = visible::vm(view, heard, id);
-    let in_sync = Known::of(view, id).map_or(0, |known| {
-        let hosts = known.copies.value.copies.keys();
-        hosts.filter(|host| known.is_there(**host)).count()
+    let status = visible::vm(view, heartbeat_ages, id);
+    let in_sync = ReplicaSet::of(view, id).map_or(0, |replicas| {
+        let hosts = replicas.replicas.value.replicas.keys();
+        hosts.filter(|host| replicas.is_in_sync(**host)).count()
     });
-    match shown.state {
-        VmState::Failed => Some(("failed", SHORT_MS, format!("has failed: {}", shown.reason))),
-        VmState::Pending => Some(("pending", LONG_MS, format!("is waiting for a host: {}", shown.reason))),
+    match status.state {
+        VmState::Failed => Some(("failed", SHORT_DELAY_MS, format!("has failed: {}", status.reason))),
+        VmState::Pending => Some((
+            "pending",
+            LONG_DELAY_MS,
+            format!("is waiting for a host: {}", status.reason),
+        )),
         VmState::Running | VmState::Paused | VmState::Migrating if spec.is_replicated() && in_sync < 2 => {
-            Some(("replica", LONG_MS, "has no replica in sync".to_owned()))
+            Some(("replica", LONG_DELAY_MS, "has no replica in sync".to_owned()))
         }
         _ => None,
     }
@@ -89,40 +101,45 @@ fn of_vm(view: &ClusterView, heard: &Heard, id: VmId) -> Option<(&'static str, u
 
 /// What to tell people now.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct News {
-    pub begun: Vec<String>,
-    pub over: Vec<String>,
+pub struct AlertChanges {
+    pub fired: Vec<String>,
+    pub resolved: Vec<String>,
     /// What is open once they are told.
     pub open: BySubject<String>,
 }
 
 /// Since when each problem has lasted. A new leader begins anew.
 #[derive(Debug, Default)]
-pub struct Waiting(BySubject<u64>);
+pub struct AlertTracker(BySubject<u64>);
 
-impl Waiting {
+impl AlertTracker {
     /// `None`: there is nothing to tell.
-    pub fn news(&mut self, problems: &BySubject<Problem>, open: &BySubject<String>, now_ms: u64) -> Option<News> {
+    pub fn update(
+        &mut self,
+        problems: &BySubject<Problem>,
+        open: &BySubject<String>,
+        now_ms: u64,
+    ) -> Option<AlertChanges> {
         self.0.retain(|subject, _| problems.contains_key(subject));
-        let mut news = News::default();
+        let mut changes = AlertChanges::default();
         for (subject, problem) in problems {
             let since_ms = *self.0.entry(subject.clone()).or_insert(now_ms);
-            if let Some(told) = open.get(subject) {
-                news.open.insert(subject.clone(), told.clone());
-            } else if now_ms.saturating_sub(since_ms) >= problem.after_ms {
-                news.open.insert(subject.clone(), problem.text.clone());
-                news.begun.push(problem.text.clone());
+            if let Some(reported) = open.get(subject) {
+                changes.open.insert(subject.clone(), reported.clone());
+            } else if now_ms.saturating_sub(since_ms) >= problem.delay_ms {
+                changes.open.insert(subject.clone(), problem.text.clone());
+                changes.fired.push(problem.text.clone());
             }
         }
-        let over = open.iter().filter(|(subject, _)| !problems.contains_key(*subject));
-        news.over = over.map(|(_, text)| text.clone()).collect();
-        (news.open != *open).then_some(news)
+        let resolved = open.iter().filter(|(subject, _)| !problems.contains_key(*subject));
+        changes.resolved = resolved.map(|(_, text)| text.clone()).collect();
+        (changes.open != *open).then_some(changes)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{HostMode, PoolName, PoolPlace};
+    use plasmavmc_types::{HostMode, PoolInfo, PoolName};
 
     use super::*;
     use crate::samples::{Cluster, host_id};
@@ -159,14 +176,14 @@ mod tests {
         let is_low = |free_mb, open: &[&str]| {
             let cluster = Cluster::of_hosts(0).with_host(1, |fields| {
                 let pool = PoolName::new("default").unwrap();
-                let place = PoolPlace {
+                let info = PoolInfo {
                     directory: "/pool".into(),
                     free_mb,
                     size_mb: 100,
                     is_declared_shared: false,
                 };
                 fields.facts.pools = vec![pool.clone()];
-                fields.facts.pool_places = [(pool, place)].into();
+                fields.facts.pool_places = [(pool, info)].into();
             });
             !texts(&cluster, 0, open).is_empty()
         };
@@ -179,20 +196,20 @@ mod tests {
 
     #[test]
     fn a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over() {
-        let mut waiting = Waiting::default();
+        let mut waiting = AlertTracker::default();
         let mut open = BySubject::new();
         let mut at = |now_ms: u64, text: Option<&str>| {
             let problem = text.map(|text| Problem {
                 text: text.to_owned(),
-                after_ms: 10,
+                delay_ms: 10,
             });
             let problems = problem
                 .map(|problem| ("pool".to_owned(), problem))
                 .into_iter()
                 .collect();
-            let news = waiting.news(&problems, &open, now_ms)?;
-            open = news.open;
-            Some(format!("{:?} {:?}", news.begun, news.over))
+            let changes = waiting.update(&problems, &open, now_ms)?;
+            open = changes.open;
+            Some(format!("{:?} {:?}", changes.fired, changes.resolved))
         };
         assert_eq!((at(0, Some("9 free")), at(9, None)), (None, None));
         assert_eq!((at(10, Some("9 free")), at(19, Some("8 free"))), (None, None));

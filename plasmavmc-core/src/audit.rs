@@ -19,7 +19,8 @@ pub struct AuditRecord {
     pub target: String,
     pub outcome: CallOutcome,
     /// 0: one call. Otherwise this many more calls like an earlier one.
-    pub again: u32,
+    #[serde(rename = "again")]
+    pub repeats: u32,
 }
 
 /// How a call ended.
@@ -32,7 +33,8 @@ pub enum CallOutcome {
     /// The caller lacks a login or the permission.
     Refused(String),
     /// The caller left before the answer. Something may have changed.
-    Unheard,
+    #[serde(rename = "unheard")]
+    Abandoned,
 }
 
 impl AuditRecord {
@@ -42,11 +44,11 @@ impl AuditRecord {
 
     /// Whether it is about a VM.
     pub fn is_about_vm(&self) -> bool {
-        self.call.ends_with("Vm") || self.enters_guest()
+        self.call.ends_with("Vm") || self.accesses_guest()
     }
 
     /// Whether it connects to a guest, or runs programs or reads files in it. Programs do that often.
-    fn enters_guest(&self) -> bool {
+    fn accesses_guest(&self) -> bool {
         matches!(self.call.as_str(), "Connect" | "Console") || self.call.contains("Guest")
     }
 
@@ -54,16 +56,16 @@ impl AuditRecord {
     fn is_change(&self) -> bool {
         let may_have_changed = match self.outcome {
             CallOutcome::Done => true,
-            CallOutcome::Unheard => !self.who.is_empty(),
+            CallOutcome::Abandoned => !self.who.is_empty(),
             CallOutcome::Error(_) | CallOutcome::Refused(_) => false,
         };
         // Every user may repeat these, and could push all other records out.
         let is_about_login = ["LogIn", "LogOut", "CreateLoginLink", "SetPassword"].contains(&self.call.as_str());
-        may_have_changed && !self.enters_guest() && !is_about_login
+        may_have_changed && !self.accesses_guest() && !is_about_login
     }
 
     /// Whether both are counted as one. Of strangers, only the address counts, because they can invent the rest.
-    fn is_like(&self, other: &Self) -> bool {
+    fn is_duplicate_of(&self, other: &Self) -> bool {
         (&self.who, self.from) == (&other.who, other.from)
             && mem::discriminant(&self.outcome) == mem::discriminant(&other.outcome)
             && (self.who.is_empty() || (&self.call, &self.target) == (&other.call, &other.target))
@@ -79,7 +81,7 @@ impl AuditRecord {
         if !self.target.is_empty() {
             text.push_str(&format!(" {}", self.target));
         }
-        match self.again {
+        match self.repeats {
             0 => {}
             1 => text.push_str(" once more"),
             again => text.push_str(&format!(" {again} more times")),
@@ -89,44 +91,44 @@ impl AuditRecord {
             CallOutcome::Error(why) => text.push_str(&format!(", which failed: {why}")),
             CallOutcome::Refused(why) if why.is_empty() => text.push_str(", and was refused"),
             CallOutcome::Refused(why) => text.push_str(&format!(", and was refused: {why}")),
-            CallOutcome::Unheard => text.push_str(", and disconnected before the response"),
+            CallOutcome::Abandoned => text.push_str(", and disconnected before the response"),
         }
         text
     }
 }
 
 /// The most kinds of repeated calls that are counted at the same time.
-pub const MOST_COUNTED: usize = 100;
+pub const MAX_TRACKED_CALLS: usize = 100;
 
 /// Counts calls that can be repeated without end: refused ones, errors, logins, and what enters guests. The first of each
 /// kind is stored at once, the others as one number. Changes are always stored.
 #[derive(Debug, Default)]
-pub struct Repeated {
-    counted: Vec<AuditRecord>,
+pub struct AuditDeduplicator {
+    tracked: Vec<AuditRecord>,
 }
 
-impl Repeated {
+impl AuditDeduplicator {
     /// The record, if it is to be stored now.
-    pub fn pass(&mut self, record: AuditRecord) -> Option<AuditRecord> {
+    pub fn admit(&mut self, record: AuditRecord) -> Option<AuditRecord> {
         if record.is_change() {
             return Some(record);
         }
-        if let Some(known) = self.counted.iter_mut().find(|known| known.is_like(&record)) {
-            known.again = known.again.saturating_add(1);
-            known.at_ms = record.at_ms;
+        if let Some(tracked) = self.tracked.iter_mut().find(|tracked| tracked.is_duplicate_of(&record)) {
+            tracked.repeats = tracked.repeats.saturating_add(1);
+            tracked.at_ms = record.at_ms;
             return None;
         }
-        if self.counted.len() == MOST_COUNTED {
+        if self.tracked.len() == MAX_TRACKED_CALLS {
             return None;
         }
-        self.counted.push(record.clone());
+        self.tracked.push(record.clone());
         Some(record)
     }
 
     /// What was repeated since the last time. The count begins again.
-    pub fn end(&mut self) -> Vec<AuditRecord> {
-        let mut repeated = mem::take(&mut self.counted);
-        repeated.retain(|record| record.again > 0);
+    pub fn flush(&mut self) -> Vec<AuditRecord> {
+        let mut repeated = mem::take(&mut self.tracked);
+        repeated.retain(|record| record.repeats > 0);
         repeated
     }
 }
@@ -143,7 +145,7 @@ mod tests {
             call: call.to_owned(),
             target: "web".to_owned(),
             outcome,
-            again: 0,
+            repeats: 0,
         }
     }
 
@@ -161,12 +163,12 @@ mod tests {
             "alice (10.0.0.5) called StopVm web, which failed: the agent is silent",
         );
         check(
-            stop(CallOutcome::Unheard),
+            stop(CallOutcome::Abandoned),
             "alice (10.0.0.5) called StopVm web, and disconnected before the response",
         );
         let stranger = AuditRecord {
             target: String::new(),
-            again: 7,
+            repeats: 7,
             ..record("", "ListVms", refused())
         };
         check(
@@ -178,13 +180,13 @@ mod tests {
 
     #[test]
     fn every_change_is_stored_and_what_is_repeated_is_counted() {
-        let mut repeated = Repeated::default();
+        let mut repeated = AuditDeduplicator::default();
         let mut check = |record: AuditRecord, is_stored: bool| {
-            assert_eq!(repeated.pass(record.clone()).is_some(), is_stored, "{record:?}");
+            assert_eq!(repeated.admit(record.clone()).is_some(), is_stored, "{record:?}");
         };
         for _ in 0..3 {
             check(record("alice", "StopVm", CallOutcome::Done), true);
-            check(record("alice", "StopVm", CallOutcome::Unheard), true);
+            check(record("alice", "StopVm", CallOutcome::Abandoned), true);
         }
         check(record("alice", "Connect", CallOutcome::Done), true);
         check(record("alice", "Connect", CallOutcome::Done), false);
@@ -197,13 +199,13 @@ mod tests {
         check(record("", "ListVms", refused()), true);
         check(record("", "GetVm", refused()), false);
         let counts: Vec<(String, u32)> = repeated
-            .end()
+            .flush()
             .into_iter()
-            .map(|record| (record.call, record.again))
+            .map(|record| (record.call, record.repeats))
             .collect();
         let expected = [("Connect", 1), ("ExecInGuest", 1), ("DeleteUser", 2), ("ListVms", 1)];
         assert_eq!(counts, expected.map(|(call, again)| (call.to_owned(), again)));
-        assert!(repeated.end().is_empty());
+        assert!(repeated.flush().is_empty());
     }
 
     #[test]
@@ -212,7 +214,7 @@ mod tests {
             (CallOutcome::Done, r#""done""#),
             (CallOutcome::Error("why".to_owned()), r#"{"error":"why"}"#),
             (CallOutcome::Refused("why".to_owned()), r#"{"refused":"why"}"#),
-            (CallOutcome::Unheard, r#""unheard""#),
+            (CallOutcome::Abandoned, r#""unheard""#),
         ] {
             assert_eq!(serde_json::to_string(&outcome).unwrap(), stored);
             assert_eq!(serde_json::from_str::<CallOutcome>(stored).unwrap(), outcome);
@@ -221,15 +223,15 @@ mod tests {
 
     #[test]
     fn a_flood_of_refusals_is_bounded() {
-        let mut repeated = Repeated::default();
+        let mut repeated = AuditDeduplicator::default();
         let flood = (0..10_000u32).filter_map(|number| {
             let from = IpAddr::from(number.to_be_bytes());
-            repeated.pass(AuditRecord {
+            repeated.admit(AuditRecord {
                 from,
                 ..record("", "ListVms", refused())
             })
         });
-        assert_eq!(flood.count(), MOST_COUNTED);
-        assert!(repeated.end().is_empty());
+        assert_eq!(flood.count(), MAX_TRACKED_CALLS);
+        assert!(repeated.flush().is_empty());
     }
 }

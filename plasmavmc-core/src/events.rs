@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Copies, CopyState, Decision, HostId, HostMode, HostRecord, Image, ImageName, InstanceNonce, Leaving, Network,
-    ObservedState, Operation, OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord,
-    VmRef, VmSpec, VmStatus,
+    Decision, DeparturePolicy, DesiredPower, HostId, HostMode, HostRecord, Image, ImageName, InstanceNonce, Network,
+    ObservedState, Operation, OperationId, OperationState, Placement, ReplicaRecord, ReplicaState, Session, ShortName,
+    VmId, VmRecord, VmRef, VmSpec, VmStatus,
 };
 
 use crate::audit::{AuditRecord, CallOutcome};
-use crate::replicas::COPIES;
+use crate::replicas::MIN_REPLICAS;
 use crate::stored::Changed;
 use crate::view::ClusterView;
-use crate::vms::conditions::waits_for_room;
+use crate::vms::conditions::no_space_reason;
 
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Event {
     pub host: Option<HostId>,
     pub operation: Option<OperationId>,
     /// Who called, if this is a call: a user, `host NAME` or `root on NAME`. Only admins see these events.
-    pub by: Option<String>,
+    pub caller: Option<String>,
 }
 
 impl Event {
@@ -36,15 +36,15 @@ impl Event {
             vm: None,
             host: None,
             operation: None,
-            by: None,
+            caller: None,
         }
     }
 
-    fn of_vm(self, vm: VmId) -> Self {
+    fn with_vm(self, vm: VmId) -> Self {
         Self { vm: Some(vm), ..self }
     }
 
-    fn at(self, host: HostId) -> Self {
+    fn with_host(self, host: HostId) -> Self {
         Self {
             host: Some(host),
             ..self
@@ -53,20 +53,20 @@ impl Event {
 }
 
 /// The event for a change, if the change is worth one. The view provides names.
-pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
+pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
     match changed {
-        Changed::VmRecord(vm, before, after) => of_record(*vm, before, after),
-        Changed::Placement(vm, before, after) => of_placement(view, *vm, before, after),
-        Changed::Status(vm, before, after) => of_status(view, *vm, before, after?),
-        Changed::Copies(vm, before, after) => of_copies(view, *vm, before?, after?),
-        Changed::HostRecord(host, before, after) => of_host(*host, before, after),
-        Changed::Session(host, before, after) => of_session(view, *host, before, after?),
-        Changed::Operation(id, before, after) | Changed::Job(id, before, after) => of_operation(*id, before, after?),
-        Changed::Network(name, before, after) => of_network(name, before, after),
-        Changed::Image(name, before, after) => of_image(name, before, after),
+        Changed::VmRecord(vm, before, after) => vm_record_event(*vm, before, after),
+        Changed::Placement(vm, before, after) => placement_event(view, *vm, before, after),
+        Changed::Status(vm, before, after) => status_event(view, *vm, before, after?),
+        Changed::Replicas(vm, before, after) => replica_event(view, *vm, before?, after?),
+        Changed::HostRecord(host, before, after) => host_event(*host, before, after),
+        Changed::Session(host, before, after) => session_event(view, *host, before, after?),
+        Changed::Operation(id, before, after) | Changed::Job(id, before, after) => operation_event(*id, before, after?),
+        Changed::Network(name, before, after) => network_event(name, before, after),
+        Changed::Image(name, before, after) => image_event(name, before, after),
         // Decisions are visible in the changes that they make, except the decision to wait.
-        Changed::Decision(_, _, after) => of_decision(view, after?),
-        Changed::Audit(_, _, after) => Some(of_call(view, after?)),
+        Changed::Decision(_, _, after) => decision_event(view, after?),
+        Changed::Audit(_, _, after) => Some(audit_event(view, after?)),
         Changed::Config(..)
         | Changed::Heartbeat(..)
         | Changed::Migration(..)
@@ -82,14 +82,14 @@ pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         | Changed::Token(..)
         | Changed::Login(..)
         | Changed::Alerts(..)
-        | Changed::Points(..)
+        | Changed::Snapshots(..)
         | Changed::BackupTarget(..)
         | Changed::BackupPlan(..)
         | Changed::User(..) => None,
     }
 }
 
-fn of_record(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>) -> Option<Event> {
+fn vm_record_event(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>) -> Option<Event> {
     let name = &after.or(before)?.spec().name;
     let event = match (before, after) {
         (None, Some(record)) => {
@@ -103,22 +103,25 @@ fn of_record(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>) -> O
         }
         (Some(before), Some(after)) if after.power() != before.power() => {
             let power = match after.power() {
-                PowerWanted::On => "running",
-                PowerWanted::Off => "stopped",
+                DesiredPower::On => "running",
+                DesiredPower::Off => "stopped",
             };
             Event::new("vm.power", format!("desired state of VM {name} changed to {power}"))
         }
         (Some(before), Some(after)) if after.spec() != before.spec() => {
-            let text = format!("VM {name} was updated: {}", changes(before.spec(), after.spec()));
+            let text = format!(
+                "VM {name} was updated: {}",
+                describe_changes(before.spec(), after.spec())
+            );
             Event::new("vm.updated", text)
         }
         _ => return None,
     };
-    Some(event.of_vm(vm))
+    Some(event.with_vm(vm))
 }
 
 /// Lists the fields that differ. Only sizes are shown with their values, because other fields can hold secrets.
-fn changes(before: &VmSpec, after: &VmSpec) -> String {
+fn describe_changes(before: &VmSpec, after: &VmSpec) -> String {
     let [old, new] = [before, after].map(|spec| serde_json::to_value(spec).unwrap_or_default());
     let fields: BTreeSet<&str> = [&old, &new]
         .into_iter()
@@ -135,7 +138,12 @@ fn changes(before: &VmSpec, after: &VmSpec) -> String {
     texts.collect::<Vec<_>>().join(", ")
 }
 
-fn of_placement(view: &ClusterView, vm: VmId, before: Option<&Placement>, after: Option<&Placement>) -> Option<Event> {
+fn placement_event(
+    view: &ClusterView,
+    vm: VmId,
+    before: Option<&Placement>,
+    after: Option<&Placement>,
+) -> Option<Event> {
     let placement = after?;
     let (name, host) = (view.vm_name(vm), view.host_name(placement.host));
     let event = match before {
@@ -145,10 +153,10 @@ fn of_placement(view: &ClusterView, vm: VmId, before: Option<&Placement>, after:
             Event::new("vm.moved", text)
         }
     };
-    Some(event.of_vm(vm).at(placement.host))
+    Some(event.with_vm(vm).with_host(placement.host))
 }
 
-fn of_status(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: &VmStatus) -> Option<Event> {
+fn status_event(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: &VmStatus) -> Option<Event> {
     let name = view.vm_name(vm);
     let crashes = |status: Option<&VmStatus>| status.and_then(|status| status.crashes_at_ms.last().copied());
     let has_crashed = before.is_some() && crashes(before) < crashes(Some(after));
@@ -161,24 +169,24 @@ fn of_status(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: &Vm
             .collect();
         Event::new("vm.crashed", format!("VM {name} crashed: {}", texts.join("; ")))
     } else if is_same {
-        return agent_event(&name, before, after).map(|event| event.of_vm(vm));
+        return agent_event(&name, before, after).map(|event| event.with_vm(vm));
     } else {
         let state = after.state.vm_state();
         let text = match &after.state {
             ObservedState::Failed { reason } => format!("VM {name} is {state}: {reason}"),
             ObservedState::Paused { cause } => {
-                let why = waits_for_room(after).unwrap_or(cause.as_str());
+                let why = no_space_reason(after).unwrap_or(cause.as_str());
                 format!("VM {name} is {state}: {why}")
             }
             _ => format!("VM {name} is {state}"),
         };
         Event::new("vm.state", text)
     };
-    let event = event.of_vm(vm);
+    let event = event.with_vm(vm);
     let placement = view.vms.get(&vm).and_then(|vm| vm.placement.as_ref());
     let is_current = placement.filter(|placement| placement.value.incarnation == after.incarnation);
     Some(match is_current {
-        Some(placement) => event.at(placement.value.host),
+        Some(placement) => event.with_host(placement.value.host),
         None => event,
     })
 }
@@ -195,32 +203,35 @@ fn agent_event(name: &str, before: Option<&VmStatus>, after: &VmStatus) -> Optio
 }
 
 /// Whether the loss of one host would now cost data.
-fn of_copies(view: &ClusterView, vm: VmId, before: &Copies, after: &Copies) -> Option<Event> {
+fn replica_event(view: &ClusterView, vm: VmId, before: &ReplicaRecord, after: &ReplicaRecord) -> Option<Event> {
     // The copy that a migration makes is no protection that anybody has asked for.
     view.vms
         .get(&vm)?
         .record
         .as_ref()
-        .filter(|record| record.value.spec().copies > 1)?;
-    let in_set = |copies: &Copies| -> Vec<HostId> {
-        let copies = copies.copies.iter().filter(|(_, copy)| copy.state == CopyState::In);
-        copies.map(|(host, _)| *host).collect()
+        .filter(|record| record.value.spec().replicas > 1)?;
+    let in_sync = |replicas: &ReplicaRecord| -> Vec<HostId> {
+        let replicas = replicas
+            .replicas
+            .iter()
+            .filter(|(_, replica)| replica.state == ReplicaState::InSync);
+        replicas.map(|(host, _)| *host).collect()
     };
-    let (had, has) = (in_set(before), in_set(after));
+    let (had, has) = (in_sync(before), in_sync(after));
     if had == has || has.is_empty() {
         return None;
     }
     let hosts: Vec<String> = has.iter().map(|host| view.host_name(*host)).collect();
     let (name, hosts) = (view.vm_name(vm), hosts.join(" and "));
-    let text = if has.len() >= COPIES {
+    let text = if has.len() >= MIN_REPLICAS {
         format!("the replicas of VM {name} are in sync on {hosts}")
     } else {
         format!("VM {name} is not protected: its only in-sync replica is on {hosts}")
     };
-    Some(Event::new("vm.copies", text).of_vm(vm))
+    Some(Event::new("vm.replicas", text).with_vm(vm))
 }
 
-fn of_host(host: HostId, before: Option<&HostRecord>, after: Option<&HostRecord>) -> Option<Event> {
+fn host_event(host: HostId, before: Option<&HostRecord>, after: Option<&HostRecord>) -> Option<Event> {
     let name = after.or(before)?.name();
     let event = match (before, after) {
         (None, Some(_)) => Event::new("host.joined", format!("host {name} joined the cluster")),
@@ -235,25 +246,25 @@ fn of_host(host: HostId, before: Option<&HostRecord>, after: Option<&HostRecord>
         }
         (Some(before), Some(after)) if departure_of(before) != departure_of(after) => {
             let text = match after.departure().map(|departure| departure.leaving) {
-                Some(Leaving::Move) => {
+                Some(DeparturePolicy::Move) => {
                     format!("host {name} is shutting down; its VMs move to other hosts where possible")
                 }
-                Some(Leaving::Stay) => format!("host {name} is shutting down; its VMs stay on this host"),
+                Some(DeparturePolicy::Stay) => format!("host {name} is shutting down; its VMs stay on this host"),
                 None => format!("the shutdown of host {name} was cancelled"),
             };
             Event::new("host.shutdown", text)
         }
         _ => return None,
     };
-    Some(event.at(host))
+    Some(event.with_host(host))
 }
 
 /// Without its times, which change when the migrations are over.
-fn departure_of(host: &HostRecord) -> Option<(InstanceNonce, Leaving)> {
+fn departure_of(host: &HostRecord) -> Option<(InstanceNonce, DeparturePolicy)> {
     host.departure().map(|it| (it.instance, it.leaving))
 }
 
-fn of_network(name: &ShortName, before: Option<&Network>, after: Option<&Network>) -> Option<Event> {
+fn network_event(name: &ShortName, before: Option<&Network>, after: Option<&Network>) -> Option<Event> {
     let (kind, what) = match (before, after) {
         (None, _) => ("network.created", "was created"),
         (_, None) => ("network.deleted", "was deleted"),
@@ -266,7 +277,7 @@ fn of_network(name: &ShortName, before: Option<&Network>, after: Option<&Network
     Some(Event::new(kind, format!("network {name} {what}")))
 }
 
-fn of_image(name: &ImageName, before: Option<&Image>, after: Option<&Image>) -> Option<Event> {
+fn image_event(name: &ImageName, before: Option<&Image>, after: Option<&Image>) -> Option<Event> {
     let (kind, what) = match (before, after) {
         (None, _) => ("image.created", "was added"),
         (_, None) => ("image.deleted", "was deleted"),
@@ -276,7 +287,7 @@ fn of_image(name: &ImageName, before: Option<&Image>, after: Option<&Image>) -> 
     Some(Event::new(kind, format!("image {name} {what}")))
 }
 
-fn of_session(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
+fn session_event(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
     let name = view.host_name(host);
     let text = if !after.is_open() {
         format!("host {name} is offline and was fenced")
@@ -285,10 +296,10 @@ fn of_session(view: &ClusterView, host: HostId, before: Option<&Session>, after:
     } else {
         format!("host {name} is online")
     };
-    Some(Event::new("host.session", text).at(host))
+    Some(Event::new("host.session", text).with_host(host))
 }
 
-fn of_operation(id: OperationId, before: Option<&Operation>, after: &Operation) -> Option<Event> {
+fn operation_event(id: OperationId, before: Option<&Operation>, after: &Operation) -> Option<Event> {
     let what = after.title();
     let (kind, text) = match (&after.state, before.map(|before| &before.state)) {
         (state, Some(before)) if state == before => return None,
@@ -307,25 +318,25 @@ fn of_operation(id: OperationId, before: Option<&Operation>, after: &Operation) 
     Some(event)
 }
 
-fn of_decision(view: &ClusterView, decision: &Decision) -> Option<Event> {
+fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
     if decision.kind != crate::values::WAIT {
         return None;
     }
     let vm = decision.vm?;
     let text = format!("VM {} cannot start yet: {}", view.vm_name(vm), decision.text);
-    Some(Event::new("vm.waits", text).of_vm(vm))
+    Some(Event::new("vm.waits", text).with_vm(vm))
 }
 
-fn of_call(view: &ClusterView, record: &AuditRecord) -> Event {
+fn audit_event(view: &ClusterView, record: &AuditRecord) -> Event {
     let kind = match record.outcome {
-        CallOutcome::Done | CallOutcome::Unheard => "call.made",
+        CallOutcome::Done | CallOutcome::Abandoned => "call.made",
         CallOutcome::Error(_) => "call.error",
         CallOutcome::Refused(_) => "call.refused",
     };
     let vm = record.is_about_vm().then(|| record.target.parse::<VmRef>());
     Event {
-        vm: vm.and_then(Result::ok).and_then(|vm| view.find(&vm)),
-        by: Some(record.who.clone()),
+        vm: vm.and_then(Result::ok).and_then(|vm| view.find_vm(&vm)),
+        caller: Some(record.who.clone()),
         ..Event::new(kind, record.text())
     }
 }

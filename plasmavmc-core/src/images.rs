@@ -1,7 +1,7 @@
 //! Disks of VMs that images are made from.
 //!
 //! A disk is read only while its VM is off. The job that reads it is written only if the VM's record has not changed
-//! since [`original`] looked at it, and a start that comes later waits for the end of this job (`snapshots::image_job_of`).
+//! since [`source_disk`] looked at it, and a start that comes later waits for the end of this job (`snapshots::image_job_of`).
 //!
 //! Must never: let a guest write to a disk while it is read.
 
@@ -11,12 +11,12 @@ use plasmavmc_types::{Disk, HostId, PoolName, UserName, VmId, VmSpec, Volume};
 
 use crate::code::Code;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::{Rejection, refusal, refuse_deleted};
+use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 use crate::vms::visible::is_off;
 
 /// A disk of a VM that is off.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Original {
+pub struct SourceDisk {
     pub vm: VmId,
     /// The revision of the record that says that the VM is off.
     pub revision: u64,
@@ -24,7 +24,7 @@ pub struct Original {
     pub disk: Disk,
     pub pool: PoolName,
     /// The volumes that were created for the VM.
-    pub made: BTreeSet<Volume>,
+    pub created_volumes: BTreeSet<Volume>,
     /// The host that has the disk.
     pub host: HostId,
     /// The user that people log in as.
@@ -32,41 +32,41 @@ pub struct Original {
 }
 
 /// The disk with this name, or without a name the first one that can be copied.
-pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, Rejection> {
-    let known = view.vms.get(&vm);
-    let Some((known, record)) = known.and_then(|known| Some((known, known.record.as_ref()?))) else {
-        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
+pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<SourceDisk, Rejection> {
+    let vm_view = view.vms.get(&vm);
+    let Some((vm_view, record)) = vm_view.and_then(|vm_view| Some((vm_view, vm_view.record.as_ref()?))) else {
+        return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
     };
-    refuse_deleted(&record.value, &[])?;
+    check_not_deleted(&record.value, &[])?;
     let spec = record.value.spec();
     let name = &spec.name;
-    let refuse = |reason, message| Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
-    if !is_off(known) {
+    let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with("vm", name));
+    if !is_off(vm_view) {
         let message = format!("VM {name} is not stopped: stop it before copying its disks");
         return refuse("VM_RUNNING", message);
     }
-    if let Some(why) = crate::snapshots::holds_back(view, vm) {
+    if let Some(why) = crate::snapshots::start_blocker(view, vm) {
         return refuse("DISKS_BUSY", format!("VM {name} is busy: {why}"));
     }
     let own = spec.disks.iter().filter_map(|disk| Some((disk, disk.own_volume()?)));
     let own: Vec<(&Disk, Volume)> = own.collect();
-    let mut meant = own
+    let mut matching = own
         .iter()
-        .filter(|(disk, _)| wanted.is_empty() || disk.name.as_str() == wanted);
-    let Some((disk, volume)) = meant.next() else {
+        .filter(|(disk, _)| disk_name.is_empty() || disk.name.as_str() == disk_name);
+    let Some((disk, volume)) = matching.next() else {
         let names: Vec<&str> = own.iter().map(|(disk, _)| disk.name.as_str()).collect();
         let message = match names.as_slice() {
             [] => format!("VM {name} has no pool volume of its own; other disks cannot be copied"),
             names => format!(
-                "VM {name} has no disk {wanted} with its own pool volume; available: {}",
+                "VM {name} has no disk {disk_name} with its own pool volume; available: {}",
                 names.join(", ")
             ),
         };
         return refuse("NO_SUCH_DISK", message);
     };
-    let made = known.status.as_ref().map(|status| status.value.volumes.clone());
-    let made = made.unwrap_or_default();
-    let placement = known.placement.as_ref().filter(|_| made.contains(volume));
+    let created_volumes = vm_view.status.as_ref().map(|status| status.value.volumes.clone());
+    let created_volumes = created_volumes.unwrap_or_default();
+    let placement = vm_view.placement.as_ref().filter(|_| created_volumes.contains(volume));
     let Some(placement) = placement else {
         let disk = &disk.name;
         let message = format!("disk {disk} of VM {name} has not been created yet: start the VM once");
@@ -74,13 +74,13 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
     };
     let image = disk.image.as_ref().and_then(|image| view.images.get(image));
     let user = spec.cloud_init.as_ref().map(|cloud_init| cloud_init.user.clone());
-    Ok(Original {
+    Ok(SourceDisk {
         vm,
         revision: record.revision,
         spec: spec.clone(),
         disk: Disk::clone(disk),
         pool: volume.pool.clone(),
-        made,
+        created_volumes,
         host: placement.value.host,
         user: user.or_else(|| image?.value.user.clone()),
     })
@@ -122,11 +122,11 @@ mod tests {
 
     #[test]
     fn a_disk_is_copied_only_if_it_exists_and_nobody_writes_to_it() {
-        let check = |cluster: &Cluster, wanted: &str, expected: Result<&str, &str>| {
-            let found = original(&cluster.view, vm_id(1), wanted);
+        let check = |cluster: &Cluster, disk_name: &str, expected: Result<&str, &str>| {
+            let found = source_disk(&cluster.view, vm_id(1), disk_name);
             let found = found.as_ref().map(|found| (found.disk.name.as_str(), found.host));
             let found = found.map_err(|rejection| rejection.reason);
-            assert_eq!(found, expected.map(|name| (name, host_id(2))), "{wanted:?}");
+            assert_eq!(found, expected.map(|name| (name, host_id(2))), "{disk_name:?}");
         };
         check(&stopped(), "", Ok("root"));
         check(&stopped(), "data", Ok("data"));

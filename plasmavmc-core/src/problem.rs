@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 /// A server that restarts is back by then.
-pub const SHORT_MS: u64 = 10_000;
+pub const SHORT_DELAY_MS: u64 = 10_000;
 /// What usually heals by itself gets this long.
-pub const LONG_MS: u64 = 5 * 60_000;
+pub const LONG_DELAY_MS: u64 = 5 * 60_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub text: String,
     /// It is reported once it has lasted this long.
-    pub after_ms: u64,
+    pub delay_ms: u64,
 }
 
 /// Problems, or their texts, by subject.

@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    Address, AgentHealth, AttemptId, BootId, BridgeName, Capacity, Departure, Epoch, GuestFacts, Heartbeat,
-    HeartbeatFields, HeartbeatSequence, HostFacts, HostId, HostMode, HostName, HostRecord, Image, ImageDigest,
-    ImageName, Incarnation, InstanceNonce, Lan, Leaving, Network, NetworkKind, ObservedState, Operation, OperationId,
-    OperationKind, OperationState, Placement, PoolName, PowerWanted, Private, QemuProcess, Session, SessionState,
-    ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    Address, AgentHealth, AttemptId, BootId, BridgeName, Capacity, Departure, DeparturePolicy, DesiredPower, Epoch,
+    Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo, HostMode, HostName, HostRecord, Image,
+    ImageDigest, ImageName, Incarnation, InstanceNonce, Lan, Network, NetworkKind, ObservedState, Operation,
+    OperationId, OperationKind, OperationState, Placement, PoolName, PrivateNetwork, QemuProcess, ReportedGuestInfo,
+    Session, SessionState, ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    VmStatusFields,
 };
 
-use crate::view::{ClusterView, Heard, Stored};
+use crate::view::{ClusterView, HeartbeatAges, Stored};
 
 /// The text of an id that contains a number.
 fn uuid_text(kind: u8, number: u32) -> String {
@@ -61,7 +62,7 @@ pub const NOW_MS: u64 = 1_000_000_000;
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
     pub view: ClusterView,
-    pub heard: Heard,
+    pub heard: HeartbeatAges,
 }
 
 impl Cluster {
@@ -91,7 +92,7 @@ impl Cluster {
                 memory_mb: 8192,
             },
             usage: Usage::default(),
-            facts: HostFacts::default(),
+            facts: HostInfo::default(),
         };
         edit(&mut fields);
         let session = Session {
@@ -105,7 +106,7 @@ impl Cluster {
         host.record = Some(Stored::new(record, first));
         host.session = Some(Stored::new(session, second));
         host.heartbeat = Some(Stored::new(Heartbeat::new(fields).unwrap(), third));
-        self.heard.ago_ms.insert(id, 500);
+        self.heard.age_ms.insert(id, 500);
         self
     }
 
@@ -122,7 +123,7 @@ impl Cluster {
     }
 
     /// The host is about to be switched off.
-    pub fn departing(mut self, host: u32, leaving: Leaving, until_ms: u64) -> Self {
+    pub fn departing(mut self, host: u32, leaving: DeparturePolicy, until_ms: u64) -> Self {
         let revision = self.revision();
         let known = self.view.hosts.get_mut(&host_id(host)).unwrap();
         let departure = Departure {
@@ -158,19 +159,19 @@ impl Cluster {
         let record = host.record.take().unwrap();
         host.record = Some(Stored::new(record.value.with_witness(true), record.revision));
         (host.session, host.heartbeat) = (None, None);
-        self.heard.ago_ms.remove(&host_id(number));
+        self.heard.age_ms.remove(&host_id(number));
         self
     }
 
     /// The host was removed from the cluster.
     pub fn without_host(mut self, host: u32) -> Self {
         self.view.hosts.remove(&host_id(host));
-        self.heard.ago_ms.remove(&host_id(host));
+        self.heard.age_ms.remove(&host_id(host));
         self
     }
 
     pub fn silent(mut self, host: u32, ago_ms: u64) -> Self {
-        self.heard.ago_ms.insert(host_id(host), ago_ms);
+        self.heard.age_ms.insert(host_id(host), ago_ms);
         self
     }
 
@@ -192,7 +193,7 @@ impl Cluster {
 
     /// A network that every host has.
     pub fn with_private_network(self, name: &str, subnet: &str) -> Self {
-        let private = Private::new(1, subnet.parse().unwrap(), true).unwrap();
+        let private = PrivateNetwork::new(1, subnet.parse().unwrap(), true).unwrap();
         self.with_network_of(name, NetworkKind::Private(private))
     }
 
@@ -230,11 +231,11 @@ impl Cluster {
     }
 
     pub fn off(self, vm: u32) -> Self {
-        self.change(vm, |record| record.with_power(PowerWanted::Off).unwrap())
+        self.change(vm, |record| record.with_power(DesiredPower::Off).unwrap())
     }
 
     pub fn on(self, vm: u32) -> Self {
-        self.change(vm, |record| record.with_power(PowerWanted::On).unwrap())
+        self.change(vm, |record| record.with_power(DesiredPower::On).unwrap())
     }
 
     pub fn deleted(mut self, vm: u32) -> Self {
@@ -288,7 +289,7 @@ impl Cluster {
             generation,
             since_ms: NOW_MS - 60_000,
             volumes: BTreeSet::new(),
-            guest: GuestFacts::default(),
+            guest: ReportedGuestInfo::default(),
             ready_since_ms: None,
             memory_mb: None,
         };

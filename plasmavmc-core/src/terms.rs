@@ -16,10 +16,10 @@
 //! 2. *A heartbeat covers all earlier ones.* Within a session a deadline never moves closer, so a heartbeat under
 //!    shorter timings does not take back what an earlier one granted. Taking it back would not be safe: the heartbeat
 //!    may be stored while its response is lost, and then the leader uses its terms while the host uses those of the one
-//!    before. Therefore [`Granted::terms`] returns the later of both. When a host sends a heartbeat, it knows
+//!    before. Therefore [`GrantedDeadlines::terms`] returns the later of both. When a host sends a heartbeat, it knows
 //!    everything that it was granted, because it accepts a response only before it sends the next heartbeat. A server
 //!    that restarts in the same session reads the stored heartbeat, which covers everything before it, and counts from
-//!    the time of reading, which is later than the sending ([`Granted::inherited`]). A response that was still on its
+//!    the time of reading, which is later than the sending ([`GrantedDeadlines::inherited`]). A response that was still on its
 //!    way to the earlier process is lost.
 //! 3. *The leader uses the heartbeat that its fence compares.* It waits at least as long as that heartbeat says, from
 //!    the time when it applied the heartbeat, which is after the sending. The fencing transaction compares that
@@ -40,16 +40,16 @@ use crate::view::{ClusterView, HostView};
 
 /// What a heartbeat says about the lease and the fencing of its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Terms {
+pub struct LeaseTerms {
     /// How long after the sending, by the clock of its host, leased VMs may execute there.
     pub lease_ms: u64,
     /// How long after the heartbeat was received, by any clock, its host may be fenced.
     pub failover_ms: u64,
 }
 
-impl Terms {
+impl LeaseTerms {
     /// The terms for a host that was granted nothing before.
-    pub fn of(timings: &Timings) -> Self {
+    pub fn from_timings(timings: &Timings) -> Self {
         Self {
             lease_ms: timings.freeze_after_ms,
             failover_ms: timings.failover_after_ms,
@@ -58,13 +58,13 @@ impl Terms {
 
     /// The terms of this heartbeat. If the sender's version reports only the lease, the fencing time is the shortest
     /// that fits it.
-    pub fn told_by(heartbeat: &Heartbeat) -> Self {
+    pub fn from_heartbeat(heartbeat: &Heartbeat) -> Self {
         let lease_ms = heartbeat.lease_ms;
         Self {
             lease_ms,
             failover_ms: match heartbeat.failover_ms {
-                0 => Timings::least_failover_ms(lease_ms),
-                told => told,
+                0 => Timings::min_failover_ms(lease_ms),
+                announced => announced,
             },
         }
     }
@@ -72,30 +72,30 @@ impl Terms {
 
 /// The most that its heartbeats have granted to a host, by the clock of that host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Granted {
+pub struct GrantedDeadlines {
     runs_until_ms: u64,
     fenced_from_ms: u64,
 }
 
-impl Granted {
+impl GrantedDeadlines {
     /// What an earlier process of the same session may have been granted, as the stored heartbeat says.
-    pub fn inherited(stored: Terms, now_ms: u64) -> Self {
+    pub fn inherited(stored: LeaseTerms, now_ms: u64) -> Self {
         let mut granted = Self::default();
         granted.add(now_ms, stored);
         granted
     }
 
     /// The terms for a heartbeat that is sent now: no less than what is left of earlier grants.
-    pub fn terms(&self, timings: &Timings, now_ms: u64) -> Terms {
-        let own = Terms::of(timings);
-        Terms {
+    pub fn terms(&self, timings: &Timings, now_ms: u64) -> LeaseTerms {
+        let own = LeaseTerms::from_timings(timings);
+        LeaseTerms {
             lease_ms: own.lease_ms.max(self.runs_until_ms.saturating_sub(now_ms)),
             failover_ms: own.failover_ms.max(self.fenced_from_ms.saturating_sub(now_ms)),
         }
     }
 
     /// Records that a heartbeat with these terms counted.
-    pub fn add(&mut self, sent_ms: u64, terms: Terms) {
+    pub fn add(&mut self, sent_ms: u64, terms: LeaseTerms) {
         let until = |ms: u64| sent_ms.saturating_add(ms);
         self.runs_until_ms = self.runs_until_ms.max(until(terms.lease_ms));
         self.fenced_from_ms = self.fenced_from_ms.max(until(terms.failover_ms));
@@ -103,28 +103,29 @@ impl Granted {
 }
 
 /// How long a host must be silent before it is fenced.
-pub fn patience_ms(view: &ClusterView, host: &HostView) -> u64 {
-    let told = host
+pub fn fence_timeout_ms(view: &ClusterView, host: &HostView) -> u64 {
+    let announced = host
         .heartbeat
         .as_ref()
-        .map(|heartbeat| Terms::told_by(&heartbeat.value).failover_ms);
-    told.unwrap_or_default().max(view.timings().failover_after_ms)
+        .map(|heartbeat| LeaseTerms::from_heartbeat(&heartbeat.value).failover_ms);
+    announced.unwrap_or_default().max(view.timings().failover_after_ms)
 }
 
 /// For how long after its last heartbeat a host lets leased VMs execute, at most.
 pub fn lease_ms(view: &ClusterView, host: &HostView) -> u64 {
-    let told = host.heartbeat.as_ref().map(|heartbeat| heartbeat.value.lease_ms);
-    told.unwrap_or(view.timings().freeze_after_ms)
+    let announced = host.heartbeat.as_ref().map(|heartbeat| heartbeat.value.lease_ms);
+    announced.unwrap_or(view.timings().freeze_after_ms)
 }
 
 /// Whether the last heartbeat of a host was sent under other terms than the current ones.
-pub fn is_under_others(view: &ClusterView, host: &HostView) -> bool {
+pub fn has_outdated_terms(view: &ClusterView, host: &HostView) -> bool {
     let heartbeat = host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value);
-    heartbeat.is_some_and(|heartbeat| Terms::told_by(heartbeat) != Terms::of(&view.timings()))
+    heartbeat
+        .is_some_and(|heartbeat| LeaseTerms::from_heartbeat(heartbeat) != LeaseTerms::from_timings(&view.timings()))
 }
 
 /// Whether a host can follow a change of timings: a version that does not report its terms cannot.
-pub fn says_them(host: &HostView) -> bool {
+pub fn reports_terms(host: &HostView) -> bool {
     host.heartbeat
         .as_ref()
         .is_none_or(|heartbeat| heartbeat.value.failover_ms != 0)

@@ -4,7 +4,7 @@
 //! decision is made again.
 //!
 //! Must never: write something whose revision it does not compare (I6). The server refuses to send such a transaction,
-//! see [`Transaction::unguarded`].
+//! see [`Transaction::unguarded_keys`].
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::view::{ClusterView, Stored, VmView, revision_of};
 
 /// The most operations that one transaction updates, because the store limits the size of a transaction. The next
 /// transaction updates the rest, or the controller ends them one by one.
-pub const OPERATIONS_AT_ONCE: usize = 64;
+pub const MAX_OPERATIONS_PER_TXN: usize = 64;
 
 /// One transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -33,10 +33,10 @@ pub struct Transaction {
 
 /// What the stored data shows about a transaction whose answer was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommitOutcome {
     Committed,
     /// It has not been committed, and still can be.
-    NotYet,
+    Pending,
     /// It has not been committed, and no longer can be.
     Conflict,
     /// Later changes hide whether it was committed.
@@ -44,9 +44,9 @@ pub enum Outcome {
 }
 
 /// What only one VM can have: its name, number, addresses and exposed ports.
-fn reserved(record: &VmRecord) -> Vec<Entry> {
+fn reservations(record: &VmRecord) -> Vec<Entry> {
     let (vm, spec) = (record.id(), record.spec());
-    let addresses = spec.nics.iter().filter_map(Nic::reserved);
+    let addresses = spec.nics.iter().filter_map(Nic::reserved_address);
     let ports = spec.exposed_ports.iter().map(|exposed| exposed.port);
     let mut entries = vec![Entry::Name(spec.name.clone(), vm), Entry::Number(record.number(), vm)];
     entries.extend(addresses.map(|address| Entry::Address(address, vm)));
@@ -81,7 +81,7 @@ impl Transaction {
         if let Entry::VmRecord(_, record) = &entry
             && record.is_deleted()
         {
-            self.deletes.extend(reserved(record).iter().map(Entry::key));
+            self.deletes.extend(reservations(record).iter().map(Entry::key));
         }
         self.puts.push(entry);
         self
@@ -103,14 +103,14 @@ impl Transaction {
         self
     }
 
-    pub fn because(mut self, decision: Decision) -> Self {
+    pub fn with_decision(mut self, decision: Decision) -> Self {
         self.decision = Some(decision);
         self
     }
 
     /// Replaces the operation that was seen with its next version.
     pub fn replace_operation(self, seen: &Stored<Operation>, next: Operation) -> Self {
-        self.expect(Key::of_operation(&next), seen.revision).put(next)
+        self.expect(Key::for_operation(&next), seen.revision).put(next)
     }
 
     /// Records who asked for the operations that this transaction creates.
@@ -135,14 +135,14 @@ impl Transaction {
 
     /// Creates a VM: its record, name, number, addresses and exposed ports, none of which may exist yet.
     pub fn create_vm(self, record: VmRecord) -> Self {
-        let write = reserved(&record).into_iter().fold(self, Self::create);
+        let write = reservations(&record).into_iter().fold(self, Self::create);
         write.create(record)
     }
 
     /// Writes the next version of a VM's record. A name, addresses and exposed ports that are new must be free, and
     /// those that the VM no longer has become free. The caller has to compare the record.
-    pub fn change_vm(mut self, from: &VmRecord, to: VmRecord) -> Self {
-        let (had, has) = (reserved(from), reserved(&to));
+    pub fn update_vm(mut self, from: &VmRecord, to: VmRecord) -> Self {
+        let (had, has) = (reservations(from), reservations(&to));
         let gone = had.iter().filter(|entry| !has.contains(entry));
         self.deletes.extend(gone.map(Entry::key));
         let new = has.into_iter().filter(|entry| !had.contains(entry));
@@ -150,13 +150,17 @@ impl Transaction {
     }
 
     /// Deletes everything that is left of a deleted VM, if it is as it was seen.
-    pub fn forget_vm(self, id: VmId, vm: &VmView) -> Self {
-        let write = match &vm.copies {
-            Some(copies) => self.expect(Key::Copies(id), copies.revision).delete(Key::Copies(id)),
+    pub fn purge_vm(self, id: VmId, vm: &VmView) -> Self {
+        let write = match &vm.replicas {
+            Some(copies) => self
+                .expect(Key::Replicas(id), copies.revision)
+                .delete(Key::Replicas(id)),
             None => self,
         };
-        let write = match &vm.points {
-            Some(points) => write.expect(Key::Points(id), points.revision).delete(Key::Points(id)),
+        let write = match &vm.restore_points {
+            Some(points) => write
+                .expect(Key::Snapshots(id), points.revision)
+                .delete(Key::Snapshots(id)),
             None => write,
         };
         write
@@ -171,7 +175,7 @@ impl Transaction {
     /// The keys that it writes or deletes without comparing them. The name, the number, the addresses and the exposed
     /// ports of a VM belong to it as long as its record exists, and the heartbeat of a host as long as its session
     /// exists, so comparing the record or the session is enough to delete them. Decisions are never changed.
-    pub fn unguarded(&self) -> Vec<Key> {
+    pub fn unguarded_keys(&self) -> Vec<Key> {
         let compares_record = self.expects.keys().any(|key| matches!(key, Key::VmRecord(_)));
         let is_free_to_delete = |key: &Key| match key {
             Key::Name(_) | Key::Number(_) | Key::Address(_) | Key::ExposedPort(_) => compares_record,
@@ -196,9 +200,9 @@ impl Transaction {
     }
 
     /// Returns the outcome of this transaction, from a view that was read after it was sent.
-    pub fn outcome_in(&self, view: &ClusterView) -> Outcome {
+    pub fn outcome_in(&self, view: &ClusterView) -> CommitOutcome {
         if self.holds_in(view) {
-            return Outcome::NotYet;
+            return CommitOutcome::Pending;
         }
         // No other transaction creates an operation with the same id, and operations are kept after their end.
         let is_new_operation =
@@ -207,11 +211,11 @@ impl Transaction {
         let is_absent = |key: &Key| view.revision_of(key) == 0;
         let is_untouched = |key: Key| !is_absent(&key) && self.expects.get(&key) == Some(&view.revision_of(&key));
         match self.puts.iter().map(Entry::key).find(is_new_operation) {
-            Some(key) if is_absent(&key) => Outcome::Conflict,
-            Some(_) => Outcome::Committed,
-            None if self.puts.iter().map(Entry::key).any(is_untouched) => Outcome::Conflict,
-            None if self.puts.iter().all(is_stored) && self.deletes.iter().all(is_absent) => Outcome::Committed,
-            None => Outcome::Unknown,
+            Some(key) if is_absent(&key) => CommitOutcome::Conflict,
+            Some(_) => CommitOutcome::Committed,
+            None if self.puts.iter().map(Entry::key).any(is_untouched) => CommitOutcome::Conflict,
+            None if self.puts.iter().all(is_stored) && self.deletes.iter().all(is_absent) => CommitOutcome::Committed,
+            None => CommitOutcome::Unknown,
         }
     }
 
@@ -255,10 +259,10 @@ mod tests {
             .expect_absent(entry("compared", 1).key());
         let write = write.put(entry("written", 2));
         for (later, expected) in [
-            (entry("unrelated", 2), Outcome::NotYet),
-            (entry("written", 2), Outcome::Committed),
-            (entry("compared", 2), Outcome::Conflict),
-            (entry("written", 3), Outcome::Unknown),
+            (entry("unrelated", 2), CommitOutcome::Pending),
+            (entry("written", 2), CommitOutcome::Committed),
+            (entry("compared", 2), CommitOutcome::Conflict),
+            (entry("written", 3), CommitOutcome::Unknown),
         ] {
             let mut view = ClusterView::default();
             view.put(entry("written", 1), 1);

@@ -16,15 +16,15 @@ pub const WAIT: &str = "wait";
 
 /// The id of a value that exists once in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TheCluster;
+pub struct SingletonId;
 
-impl fmt::Display for TheCluster {
+impl fmt::Display for SingletonId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("config")
     }
 }
 
-impl FromStr for TheCluster {
+impl FromStr for SingletonId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -35,13 +35,13 @@ impl FromStr for TheCluster {
 /// The format of everything that is stored. A server that finds another one must not write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
-pub struct Format;
+pub struct StoreFormat;
 
-impl Format {
+impl StoreFormat {
     pub const NUMBER: u32 = 2;
 }
 
-impl TryFrom<u32> for Format {
+impl TryFrom<u32> for StoreFormat {
     type Error = String;
 
     fn try_from(number: u32) -> Result<Self, String> {
@@ -55,16 +55,16 @@ impl TryFrom<u32> for Format {
     }
 }
 
-impl From<Format> for u32 {
-    fn from(_: Format) -> Self {
-        Format::NUMBER
+impl From<StoreFormat> for u32 {
+    fn from(_: StoreFormat) -> Self {
+        StoreFormat::NUMBER
     }
 }
 
 /// The settings of the cluster, written when it is founded.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterConfig {
-    pub format: Format,
+    pub format: StoreFormat,
     pub timings: Timings,
     pub placement: PlacementMode,
     pub recovery: Recovery,
@@ -73,7 +73,7 @@ pub struct ClusterConfig {
     pub ssh_keys: Vec<SshKey>,
     /// The last replacement of the cluster's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key_change: Option<KeyChange>,
+    pub key_change: Option<KeyRotation>,
     /// How many VMs the controller migrates in an hour at most, to balance the hosts. `None`: it does not balance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance_per_hour: Option<NonZeroU32>,
@@ -81,15 +81,15 @@ pub struct ClusterConfig {
 
 /// How far a replacement of the cluster's key is: see [`crate::rekey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyChange {
+pub struct KeyRotation {
     /// The fingerprint of the new authority.
     pub authority: String,
-    pub step: KeyStep,
+    pub step: KeyRotationStep,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum KeyStep {
+pub enum KeyRotationStep {
     Offered,
     Shown,
     Done,
@@ -136,7 +136,7 @@ impl Recovery {
 
 /// Records that a call was carried out, so that a retry gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub struct RequestRecord {
     /// The hash of the request: the same id with other content is a mistake of the caller.
     pub content_sha256: [u8; 32],
     pub vm: Option<VmId>,
@@ -146,7 +146,7 @@ pub struct Request {
 
 /// A token that allows some hosts to join. Only a hash of its secret is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token {
+pub struct JoinTokenRecord {
     pub secret_sha256: [u8; 32],
     pub expires_at_ms: u64,
     pub uses_left: u32,
@@ -162,7 +162,7 @@ pub struct User {
     pub expires_at_ms: u64,
     /// The VMs that the user is limited to; `None`: all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub only: Option<Limits>,
+    pub only: Option<UserScope>,
     /// For the web page, as a PHC string.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_hash: Option<String>,
@@ -205,7 +205,7 @@ pub enum LoginKind {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Alerts {
     pub webhook: Option<String>,
-    pub mail: Option<Mail>,
+    pub mail: Option<MailConfig>,
     /// The texts of the problems that were reported and are not over, by their subjects.
     pub open: BTreeMap<String, String>,
     /// Why the last message did not arrive everywhere.
@@ -213,7 +213,7 @@ pub struct Alerts {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mail {
+pub struct MailConfig {
     pub server: String,
     pub user: String,
     pub password: String,
@@ -223,16 +223,17 @@ pub struct Mail {
 
 /// The VMs with one label, and how much they may take together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
+pub struct UserScope {
     pub key: LabelKey,
     pub value: LabelValue,
-    pub most: Amounts,
-    /// The networks that the user may connect VMs to. Empty: [`Limits::DEFAULT_NETWORK`].
+    #[serde(rename = "most")]
+    pub quota: QuotaAmounts,
+    /// The networks that the user may connect VMs to. Empty: [`UserScope::DEFAULT_NETWORK`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<ShortName>,
 }
 
-impl Limits {
+impl UserScope {
     pub const DEFAULT_NETWORK: &str = "private";
 
     pub fn network_names(&self) -> Vec<&str> {
@@ -245,7 +246,7 @@ impl Limits {
 
 /// What some VMs take, or may take at most. As a limit, 0 means that there is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Amounts {
+pub struct QuotaAmounts {
     pub vms: u64,
     pub memory_mb: u64,
     /// The sum of the wanted sizes of their disks.

@@ -7,15 +7,16 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, CardName, Copies, Decision, Departure, Environment, Epoch, Heartbeat,
-    HostFacts, HostId, HostName, HostRecord, Image, ImageDigest, ImageName, Migration, Network, NetworkAddress,
-    NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, RequestId, RestorePoints,
-    Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    BackupPlan, BackupTarget, BridgeName, Decision, Departure, Environment, Epoch, Heartbeat, HostId, HostInfo,
+    HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, Migration, Network, NetworkAddress,
+    NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, ReplicaRecord, RequestId,
+    RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
 use crate::values::{
-    Alerts, ClusterConfig, DecisionId, DroppedImage, KeptDisks, Login, Request, TheCluster, Token, User,
+    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, RequestRecord, SingletonId,
+    User,
 };
 
 /// A value with the revision of its last change.
@@ -44,14 +45,14 @@ pub struct VmView {
     pub placement: Option<Stored<Placement>>,
     pub status: Option<Stored<VmStatus>>,
     /// Only if the disks are replicated.
-    pub copies: Option<Stored<Copies>>,
+    pub replicas: Option<Stored<ReplicaRecord>>,
     pub migration: Option<Stored<Migration>>,
-    pub points: Option<Stored<RestorePoints>>,
+    pub restore_points: Option<Stored<RestorePoints>>,
 }
 
 impl VmView {
     /// Whether the VM is placed on this host, or is on its way there.
-    pub fn concerns(&self, host: HostId) -> bool {
+    pub fn involves_host(&self, host: HostId) -> bool {
         let is_placed = self.placement.as_ref().is_some_and(|at| at.value.host == host);
         is_placed || self.migration_to(host).is_some()
     }
@@ -120,7 +121,7 @@ pub struct ClusterView {
     /// Everything up to this revision is included.
     pub revision: u64,
     /// One at most: see [`Self::settings`].
-    pub config: BTreeMap<TheCluster, Stored<ClusterConfig>>,
+    pub config: BTreeMap<SingletonId, Stored<ClusterConfig>>,
     pub vms: BTreeMap<VmId, VmView>,
     pub hosts: BTreeMap<HostId, HostView>,
     pub pool_stamps: BTreeMap<HostId, Stored<PoolStamps>>,
@@ -134,11 +135,11 @@ pub struct ClusterView {
     pub operations: BTreeMap<OperationId, Stored<Operation>>,
     pub decisions: BTreeMap<DecisionId, Stored<Decision>>,
     /// Calls that were carried out.
-    pub requests: BTreeMap<RequestId, Stored<Request>>,
-    pub tokens: BTreeMap<TokenId, Stored<Token>>,
+    pub requests: BTreeMap<RequestId, Stored<RequestRecord>>,
+    pub tokens: BTreeMap<TokenId, Stored<JoinTokenRecord>>,
     pub users: BTreeMap<UserName, Stored<User>>,
     pub logins: BTreeMap<TokenId, Stored<Login>>,
-    pub alerts: BTreeMap<TheCluster, Stored<Alerts>>,
+    pub alerts: BTreeMap<SingletonId, Stored<Alerts>>,
     pub backup_targets: BTreeMap<ShortName, Stored<BackupTarget>>,
     pub backup_plans: BTreeMap<ShortName, Stored<BackupPlan>>,
     /// Who did what, oldest first.
@@ -154,34 +155,34 @@ impl ClusterView {
     /// The settings of the cluster, or the defaults if none are stored.
     pub fn settings(&self) -> ClusterConfig {
         self.config
-            .get(&TheCluster)
+            .get(&SingletonId)
             .map(|config| config.value.clone())
             .unwrap_or_default()
     }
 
     pub fn timings(&self) -> Timings {
         self.config
-            .get(&TheCluster)
+            .get(&SingletonId)
             .map(|config| config.value.timings)
             .unwrap_or_default()
     }
 
     /// Changes the settings as if they were stored so: for models and simulations.
-    pub fn set(&mut self, change: impl FnOnce(&mut ClusterConfig)) {
-        let config = self.config.entry(TheCluster);
+    pub fn edit_settings(&mut self, change: impl FnOnce(&mut ClusterConfig)) {
+        let config = self.config.entry(SingletonId);
         change(&mut config.or_insert_with(|| Stored::new(ClusterConfig::default(), 1)).value);
     }
 
     /// What is stored about one VM and all hosts, for a decision that must not hold up the whole view.
     #[must_use]
-    pub fn about(&self, vm: VmId) -> Self {
+    pub fn subset_for_vm(&self, vm: VmId) -> Self {
         Self {
             revision: self.revision,
             config: self.config.clone(),
             vms: self.vms.get(&vm).map(|known| (vm, known.clone())).into_iter().collect(),
             hosts: self.hosts.clone(),
             operations: self
-                .migration_of(vm)
+                .migration_operation(vm)
                 .into_iter()
                 .map(|it| (it.value.id, it.clone()))
                 .collect(),
@@ -190,10 +191,10 @@ impl ClusterView {
     }
 
     /// The operation of a VM's migration, unless it has ended.
-    pub fn migration_of(&self, vm: VmId) -> Option<&Stored<Operation>> {
+    pub fn migration_operation(&self, vm: VmId) -> Option<&Stored<Operation>> {
         let migration = self.vms.get(&vm)?.migration.as_ref()?;
         let operation = self.operations.get(&migration.value.operation);
-        operation.filter(|operation| !operation.value.is_ended())
+        operation.filter(|operation| !operation.value.is_finished())
     }
 
     /// The records of all VMs, with those that are being deleted.
@@ -208,7 +209,7 @@ impl ClusterView {
     }
 
     /// The VM that a reference names, if it exists.
-    pub fn find(&self, vm: &VmRef) -> Option<VmId> {
+    pub fn find_vm(&self, vm: &VmRef) -> Option<VmId> {
         let id = match vm {
             VmRef::Id(id) => Some(*id),
             VmRef::Number(number) => self.numbers.get(number).map(|vm| vm.value),
@@ -219,17 +220,17 @@ impl ClusterView {
     }
 
     pub fn host_named(&self, name: &str) -> Option<HostId> {
-        let is_meant = |view: &&HostView| {
+        let has_name = |view: &&HostView| {
             view.record
                 .as_ref()
                 .is_some_and(|record| record.value.name().as_str() == name)
         };
         let mut hosts = self.hosts.iter();
-        hosts.find(|(_, view)| is_meant(view)).map(|(id, _)| *id)
+        hosts.find(|(_, view)| has_name(view)).map(|(id, _)| *id)
     }
 
     /// The bridge of each network on this host, whether the bridge exists or not.
-    pub fn bridges_at(&self, host: HostId) -> BTreeMap<ShortName, BridgeName> {
+    pub fn bridges_on(&self, host: HostId) -> BTreeMap<ShortName, BridgeName> {
         let record = self.hosts.get(&host).and_then(|host| host.record.as_ref());
         let networks = record.into_iter().flat_map(|record| {
             let bridge = |network: &Stored<Network>| network.value.bridge_on(record.value.name());
@@ -241,7 +242,7 @@ impl ClusterView {
     }
 
     /// Whether a network card can be connected on a host that reports these facts.
-    pub fn has_network(&self, host: &HostName, facts: &HostFacts, network: &NicNetwork) -> bool {
+    pub fn has_network(&self, host: &HostName, facts: &HostInfo, network: &NicNetwork) -> bool {
         match network {
             NicNetwork::User => true,
             NicNetwork::Bridge(bridge) => facts.bridges.contains(bridge),
@@ -261,7 +262,12 @@ impl ClusterView {
 
     /// The network card that a host with these facts connects the VMs of a network to directly, because it does not
     /// have the bridge.
-    pub fn card_for<'a>(&self, host: &HostName, facts: &'a HostFacts, network: &ShortName) -> Option<&'a CardName> {
+    pub fn direct_uplink<'a>(
+        &self,
+        host: &HostName,
+        facts: &'a HostInfo,
+        network: &ShortName,
+    ) -> Option<&'a InterfaceName> {
         match &self.networks.get(network)?.value.kind {
             // VMs in a VLAN are always on a bridge.
             NetworkKind::Lan(lan)
@@ -278,7 +284,7 @@ impl ClusterView {
         self.operations
             .values()
             .map(|stored| &stored.value)
-            .filter(|operation| !operation.is_ended())
+            .filter(|operation| !operation.is_finished())
     }
 
     /// The epoch of a host's session, if that is open.
@@ -293,7 +299,7 @@ impl ClusterView {
             .operations
             .values()
             .filter(|operation| {
-                operation.value.lifecycle().is_some_and(|(of, _)| of == vm) && !operation.value.is_ended()
+                operation.value.lifecycle().is_some_and(|(of, _)| of == vm) && !operation.value.is_finished()
             })
             .collect();
         open.sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
@@ -304,49 +310,50 @@ impl ClusterView {
 /// How long ago each host's last heartbeat arrived, in milliseconds by the reader's own clock. A host is missing if it
 /// has sent no heartbeat since this reader started.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Heard {
-    pub ago_ms: BTreeMap<HostId, u64>,
+pub struct HeartbeatAges {
+    pub age_ms: BTreeMap<HostId, u64>,
     /// How long the reader has been the leader; `None`: it is not.
     pub leading_for_ms: Option<u64>,
-    pub contact: Contact,
+    pub contact: ObserverContact,
 }
 
 /// How well the reader itself is in contact: the silence of a host proves nothing while the reader receives nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Contact {
+pub struct ObserverContact {
     /// How long ago a majority confirmed that the reader leads; `None`: never.
-    pub quorum_ago_ms: Option<u64>,
+    pub quorum_age_ms: Option<u64>,
     /// How long commits have arrived without a gap of more than two heartbeats.
-    pub flowing_for_ms: u64,
+    pub gapless_for_ms: u64,
     /// How long the reader has received every commit when it was made. If a host has sent no heartbeat since then, the
     /// reader's own notes only say that the last one was earlier.
     pub listening_for_ms: u64,
     /// The lowest revision since which a running member process, the reader itself or another one, has received
     /// commits. Everything above it was committed while that process ran. `None`: unknown.
-    pub heard_since_revision: Option<u64>,
+    pub listening_since_revision: Option<u64>,
 }
 
-impl Heard {
+impl HeartbeatAges {
     /// How many heartbeats may be missing before a host counts as doubtful.
-    const HEARTBEATS: u64 = 2;
+    const MAX_MISSED_HEARTBEATS: u64 = 2;
 
     /// Whether a host that still counts as alive may be gone: its heartbeat is overdue, or none has arrived since the
     /// reader became the leader. The latter is the case for the host of the previous leader if it has just died.
-    pub fn is_doubtful(&self, host: HostId, timings: &Timings) -> bool {
-        let Some(&ago_ms) = self.ago_ms.get(&host) else {
+    pub fn is_suspect(&self, host: HostId, timings: &Timings) -> bool {
+        let Some(&ago_ms) = self.age_ms.get(&host) else {
             return true;
         };
-        ago_ms > Self::HEARTBEATS * timings.heartbeat_ms || self.leading_for_ms.is_some_and(|led_ms| ago_ms > led_ms)
+        ago_ms > Self::MAX_MISSED_HEARTBEATS * timings.heartbeat_ms
+            || self.leading_for_ms.is_some_and(|led_ms| ago_ms > led_ms)
     }
 
     /// For how long a host has been silent at least.
     pub fn silent_ms(&self, host: HostId) -> u64 {
-        self.ago_ms.get(&host).copied().unwrap_or(self.contact.listening_for_ms)
+        self.age_ms.get(&host).copied().unwrap_or(self.contact.listening_for_ms)
     }
 
     /// Whether the reader became the leader so recently that healthy hosts may not have sent a heartbeat since.
     pub fn is_new_leader(&self, timings: &Timings) -> bool {
         self.leading_for_ms
-            .is_some_and(|led_ms| led_ms < Self::HEARTBEATS * timings.heartbeat_ms)
+            .is_some_and(|led_ms| led_ms < Self::MAX_MISSED_HEARTBEATS * timings.heartbeat_ms)
     }
 }

@@ -6,35 +6,35 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
-use plasmavmc_kvm::machine::{Host, Machine};
-use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::machine::{Hypervisor, Machine};
+use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{DiskLocation, VmId, VmSpec, Volume};
 
-use crate::files::HostFiles;
-use crate::images::{CopyError, Images};
+use crate::files::HostFilePolicy;
+use crate::images::{ImageCopyError, ImageManager};
+use crate::locks::VmDiskLocks;
 use crate::pools;
 use crate::pools::Pools;
 use crate::pools::identity::PoolError;
-use crate::pools::storage::{Silence, Storage};
-use crate::turns::Turns;
+use crate::pools::storage::{StorageMonitor, StorageUnresponsive};
 
 /// The QEMUs of this host. The lock is held only for lookups and changes.
 pub type Machines = Arc<Mutex<BTreeMap<VmId, Machine>>>;
 
 #[derive(Debug)]
 pub struct DiskContext {
-    pub kvm: Arc<Host>,
+    pub kvm: Arc<Hypervisor>,
     pub pools: Arc<Pools>,
-    pub files: HostFiles,
+    pub files: HostFilePolicy,
     /// Checked before any file of a VM is accessed.
-    pub storage: Storage,
+    pub storage: StorageMonitor,
     pub qemu_img: QemuImg,
-    pub images: Images,
+    pub images: ImageManager,
     pub cache: Cache,
-    pub turns: Turns,
+    pub vm_locks: VmDiskLocks,
     /// The settings of the server with these names.
     pub storage_address: Option<IpAddr>,
     pub resync_mb: Option<NonZeroU64>,
@@ -44,21 +44,21 @@ pub struct DiskContext {
 /// Why the files of a VM are not available.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("{}", sentence(.0))]
-    Refused(Vec<Refused>),
+    #[error("{}", join_refusals(.0))]
+    Refused(Vec<PreflightError>),
     #[error(transparent)]
-    Copy(#[from] CopyError),
+    ImageCopy(#[from] ImageCopyError),
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error("{0}; waiting for the storage to recover")]
-    Silent(#[from] Silence),
+    Unresponsive(#[from] StorageUnresponsive),
     #[error("disk replication: {0}")]
-    Copies(String),
+    Replication(String),
 }
 
-pub fn sentence(refusals: &[Refused]) -> String {
+pub fn join_refusals(refusals: &[PreflightError]) -> String {
     let texts: Vec<String> = refusals.iter().map(ToString::to_string).collect();
     texts.join(" ")
 }
@@ -74,45 +74,50 @@ impl DiskContext {
     }
 
     /// The paths of all volumes that a VM names, of which `made` exist. Fails if a file is not allowed or a pool is not mounted.
-    pub async fn place(&self, vm: VmId, spec: &VmSpec, made: &BTreeSet<Volume>) -> Result<Placed, StorageError> {
+    pub async fn resolve_paths(
+        &self,
+        vm: VmId,
+        spec: &VmSpec,
+        made: &BTreeSet<Volume>,
+    ) -> Result<VmResources, StorageError> {
         let (pools, files, spec, made) = (Arc::clone(&self.pools), self.files.clone(), spec.clone(), made.clone());
-        let looked = tokio::task::spawn_blocking(move || {
+        let resolved = tokio::task::spawn_blocking(move || {
             pools.check(&spec)?;
-            let images = pools.place(vm, &spec, &made);
+            let images = pools.resolve_paths(vm, &spec, &made);
             let mut refusals = files.check(&spec);
-            refusals.extend(pools::links(&images));
+            refusals.extend(pools::check_symlinks(&images));
             if refusals.is_empty() {
-                Ok(Placed {
+                Ok(VmResources {
                     images,
-                    ..Placed::default()
+                    ..VmResources::default()
                 })
             } else {
                 Err(StorageError::Refused(refusals))
             }
         });
-        looked.await.map_err(|stopped| ImageError::Io {
-            what: "access",
+        resolved.await.map_err(|stopped| ImageError::Io {
+            action: "access",
             path: self.kvm.vms.clone(),
             source: stopped.into(),
         })?
     }
 
     /// Sees that the images of the cluster that the VM names are on this host.
-    pub async fn provide_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
+    pub async fn ensure_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
             if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
-                self.images.provide(pool, volume).await?;
+                self.images.ensure(pool, volume).await?;
             }
         }
-        self.provide_isos(spec).await
+        self.ensure_isos(spec).await
     }
 
     /// Sees that the discs in the VM's CD-ROM drives are on this host. Others are copied when a disk is made from them,
     /// but a disc may be chosen long after the first start.
-    pub async fn provide_isos(&self, spec: &VmSpec) -> Result<(), StorageError> {
+    pub async fn ensure_isos(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for cdrom in spec.cdroms.iter().filter(|cdrom| cdrom.iso.is_some()) {
             if let Some(DiskLocation::Volume { pool, volume }) = &cdrom.image {
-                self.images.provide(pool, volume).await?;
+                self.images.ensure(pool, volume).await?;
             }
         }
         Ok(())

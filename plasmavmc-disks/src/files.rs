@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{DiskLocation, VmSpec};
 
 /// The system creates the links in this directory, and they point to devices.
@@ -13,47 +13,51 @@ const DEVICES: &str = "/dev";
 
 /// The rules of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct HostFiles {
+pub struct HostFilePolicy {
     /// Directories whose files any VM may name.
     pub allow: Vec<PathBuf>,
     /// Directories of the server and of pools. They are refused even if `allow` contains them.
-    pub never: Vec<PathBuf>,
+    pub deny: Vec<PathBuf>,
 }
 
-impl HostFiles {
+impl HostFilePolicy {
     /// Checks every file that the VM names. May hang with its storage. A missing file is reported later, when it is
     /// opened.
-    pub fn check(&self, spec: &VmSpec) -> Vec<Refused> {
+    pub fn check(&self, spec: &VmSpec) -> Vec<PreflightError> {
         let check = |(field, path): (String, &Path)| {
             let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-            self.refusal(path, &real).map(|reason| Refused::new(field, reason))
+            self.refusal(path, &real)
+                .map(|reason| PreflightError::new(field, reason))
         };
-        named_files(spec).into_iter().filter_map(check).collect()
+        referenced_files(spec).into_iter().filter_map(check).collect()
     }
 
-    fn refusal(&self, path: &Path, real: &Path) -> Option<Reason> {
+    fn refusal(&self, path: &Path, real: &Path) -> Option<PreflightReason> {
         if !self.allow.iter().any(|directory| path.starts_with(directory)) {
-            return Some(Reason::NotAllowed {
+            return Some(PreflightReason::NotAllowed {
                 path: path.to_owned(),
                 allowed: self.allow.clone(),
             });
         }
         if path != real && !path.starts_with(DEVICES) {
             let (path, real) = (path.to_owned(), real.to_owned());
-            return Some(Reason::Link { path, real });
+            return Some(PreflightReason::Symlink { path, real });
         }
         let is_below = |directory: &&PathBuf| {
             let known = directory.canonicalize();
             real.starts_with(directory) || known.is_ok_and(|known| real.starts_with(known))
         };
-        self.never.iter().find(is_below).map(|directory| Reason::Reserved {
-            path: path.to_owned(),
-            directory: directory.clone(),
-        })
+        self.deny
+            .iter()
+            .find(is_below)
+            .map(|directory| PreflightReason::Reserved {
+                path: path.to_owned(),
+                directory: directory.clone(),
+            })
     }
 }
 
-fn named_files(spec: &VmSpec) -> Vec<(String, &Path)> {
+fn referenced_files(spec: &VmSpec) -> Vec<(String, &Path)> {
     let mut locations: Vec<(String, &DiskLocation)> = Vec::new();
     for (index, disk) in spec.disks.iter().enumerate() {
         locations.push((format!("disks[{index}].location"), &disk.location));
@@ -106,9 +110,9 @@ mod tests {
         }
         symlink(path("state/log"), path("images/link")).unwrap();
         symlink(path("state"), path("images/directory")).unwrap();
-        let files = HostFiles {
+        let files = HostFilePolicy {
             allow: vec![path("images")],
-            never: vec![path("state"), path("images/pool")],
+            deny: vec![path("state"), path("images/pool")],
         };
         let check = |file: &str, expected: Option<&str>| {
             let mut fields = VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64);
@@ -147,13 +151,13 @@ mod tests {
         check("images/link", Some("symbolic link"));
         check("images/directory/log", Some("symbolic link"));
         check("images/pool/web", Some("which is in the reserved directory"));
-        let everything = HostFiles {
+        let everything = HostFilePolicy {
             allow: vec!["/".into()],
             ..files.clone()
         };
         assert!(matches!(
             everything.refusal(&path("state/log"), &path("state/log")),
-            Some(Reason::Reserved { .. })
+            Some(PreflightReason::Reserved { .. })
         ));
         let by_id = Path::new("/dev/disk/by-id/x");
         assert_eq!(everything.refusal(by_id, Path::new("/dev/sdz")), None);

@@ -16,7 +16,7 @@ pub mod context;
 pub mod files;
 pub mod images;
 pub mod layers;
+pub mod locks;
 pub mod operations;
 pub mod pools;
 pub mod replicas;
-pub mod turns;

@@ -4,24 +4,24 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 
-use crate::records::CgroupMark;
+use crate::records::CgroupBaseline;
 
 /// Records how many OOM kills the cgroup has counted so far: the directory may have been used before.
-pub fn mark(directory: &str) -> CgroupMark {
-    CgroupMark {
+pub fn mark(directory: &str) -> CgroupBaseline {
+    CgroupBaseline {
         directory: directory.to_owned(),
         oom_kills_before: oom_kills(directory),
     }
 }
 
 /// Whether the kernel killed a process in the cgroup for lack of memory since the mark was made.
-pub fn ran_out_of_memory(mark: &CgroupMark) -> bool {
+pub fn ran_out_of_memory(mark: &CgroupBaseline) -> bool {
     oom_kills(&mark.directory) > mark.oom_kills_before
 }
 
 /// Freezes or thaws all processes in the cgroup. Returns `false` if the host does not offer or permit that. This is not
 /// an error: SIGSTOP is what counts.
-pub fn set_frozen(mark: &CgroupMark, frozen: bool) -> io::Result<bool> {
+pub fn set_frozen(mark: &CgroupBaseline, frozen: bool) -> io::Result<bool> {
     // Without `create`: if the cgroup is gone, no file must appear in its place.
     let file = OpenOptions::new()
         .write(true)
@@ -36,7 +36,7 @@ pub fn set_frozen(mark: &CgroupMark, frozen: bool) -> io::Result<bool> {
 }
 
 /// Removes the cgroup if it is empty. If something else uses the directory, it stays.
-pub fn remove_if_empty(mark: &CgroupMark) {
+pub fn remove_if_empty(mark: &CgroupBaseline) {
     let _ = fs::remove_dir(&mark.directory);
 }
 

@@ -22,7 +22,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 pub const COMMAND: &str = "read-claims";
 
 /// If a VM's claims directory has more entries than this, the reader prints no number for it.
-const MOST_NAMES: usize = 100_000;
+const MAX_ENTRIES: usize = 100_000;
 
 /// Prints the result of each directory at once, so that a directory that hangs does not hide earlier results.
 pub fn run(directories: impl Iterator<Item = String>) -> ExitCode {
@@ -32,7 +32,7 @@ pub fn run(directories: impl Iterator<Item = String>) -> ExitCode {
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let mut all_read = true;
     for directory in directories {
-        match highest(&directory) {
+        match highest_claim(&directory) {
             Ok(None) => {}
             Ok(Some(number)) => all_read &= print(number).is_ok(),
             Err(_) => all_read = false,
@@ -48,10 +48,10 @@ fn print(number: u64) -> io::Result<()> {
     stdout.flush()
 }
 
-fn highest(directory: &str) -> io::Result<Option<u64>> {
+fn highest_claim(directory: &str) -> io::Result<Option<u64>> {
     let mut highest = None;
     for (count, entry) in fs::read_dir(directory)?.enumerate() {
-        if count >= MOST_NAMES {
+        if count >= MAX_ENTRIES {
             return Err(io::Error::other("too many directory entries"));
         }
         let entry = entry?;
@@ -96,14 +96,14 @@ mod tests {
     fn the_highest_claim_is_found_among_other_things() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().to_str().expect("a plain path");
-        assert_eq!(highest(path).expect("read"), None);
+        assert_eq!(highest_claim(path).expect("read"), None);
         for name in ["3", "12", "7", "99.new", "100 ", "x"] {
             fs::write(directory.path().join(name), "").expect("written");
         }
         // Only regular files are claims.
         fs::create_dir(directory.path().join("500")).expect("made");
         std::os::unix::fs::symlink("12", directory.path().join("501")).expect("a link");
-        assert_eq!(highest(path).expect("read"), Some(12));
-        assert!(highest(&format!("{path}/none")).is_err());
+        assert_eq!(highest_claim(path).expect("read"), Some(12));
+        assert!(highest_claim(&format!("{path}/none")).is_err());
     }
 }

@@ -49,13 +49,13 @@ impl Deadman {
     }
 
     /// Whether leased children must be stopped.
-    pub fn is_over(&self, now_ms: u64) -> bool {
+    pub fn is_expired(&self, now_ms: u64) -> bool {
         now_ms >= self.until_ms
     }
 
     /// Whether a frozen child may be thawed now: the deadline must be strictly in the future.
     pub fn may_thaw(&self, now_ms: u64) -> bool {
-        !self.is_over(now_ms)
+        !self.is_expired(now_ms)
     }
 
     pub fn until_ms(&self) -> u64 {
@@ -100,7 +100,7 @@ mod tests {
     fn without_a_lease_it_is_over_at_every_moment() {
         let deadman = Deadman::default();
         for now_ms in [0, 1, 4_000, u64::MAX] {
-            assert!(deadman.is_over(now_ms) && !deadman.may_thaw(now_ms));
+            assert!(deadman.is_expired(now_ms) && !deadman.may_thaw(now_ms));
         }
         assert_eq!((deadman.epoch(), deadman.until_ms()), (None, 0));
     }
@@ -133,7 +133,7 @@ mod tests {
     fn it_is_over_from_the_very_moment_on() {
         for (now_ms, over) in [(0, false), (999, false), (1000, true), (1001, true)] {
             let deadman = lease(1, 1000);
-            assert_eq!(deadman.is_over(now_ms), over, "at {now_ms}");
+            assert_eq!(deadman.is_expired(now_ms), over, "at {now_ms}");
             assert_eq!(deadman.may_thaw(now_ms), !over, "at {now_ms}");
         }
     }
@@ -182,7 +182,7 @@ mod tests {
                     .next_tick_ms(now_ms, true, frozen)
                     .expect("it holds leased children");
                 assert!(sleep_ms > 0, "it spins");
-                assert!(deadman.is_over(now_ms) || now_ms + sleep_ms <= deadman.until_ms());
+                assert!(deadman.is_expired(now_ms) || now_ms + sleep_ms <= deadman.until_ms());
                 assert!(!frozen || sleep_ms <= TICK_MS);
                 now_ms += rng.random_range(0..200);
             }

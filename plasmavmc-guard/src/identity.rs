@@ -24,7 +24,7 @@ pub fn is_stopped(pid: i32) -> bool {
 
 /// Whether a command line names a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CommandLine {
+pub enum CommandLineMatch {
     NamesVm,
     Other,
     /// The process has ended and is not reaped, or it is executing another program right now.
@@ -32,13 +32,13 @@ pub enum CommandLine {
 }
 
 /// Looks for the VM's id on the command line of a process.
-pub fn command_line(pid: i32, vm: VmId) -> io::Result<CommandLine> {
+pub fn command_line(pid: i32, vm: VmId) -> io::Result<CommandLineMatch> {
     let found = fs::read(format!("/proc/{pid}/cmdline"))?;
     let id = vm.to_string();
     Ok(match found.windows(id.len()).any(|window| window == id.as_bytes()) {
-        true => CommandLine::NamesVm,
-        false if found.is_empty() => CommandLine::Empty,
-        false => CommandLine::Other,
+        true => CommandLineMatch::NamesVm,
+        false if found.is_empty() => CommandLineMatch::Empty,
+        false => CommandLineMatch::Other,
     })
 }
 
@@ -77,7 +77,7 @@ mod tests {
         let stranger = VmId::from_uuid(uuid::Uuid::new_v4());
         assert_eq!(
             command_line(pid, stranger).expect("own command line"),
-            CommandLine::Other
+            CommandLineMatch::Other
         );
     }
 }

@@ -7,11 +7,11 @@ use std::io;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Longer lines are cut, so that a pipe accepts each line in a single write.
-const LONGEST_LINE_BYTES: usize = 1000;
+const MAX_LINE_BYTES: usize = 1000;
 
-pub fn say(text: &str) {
+pub fn log(text: &str) {
     let stderr = io::stderr();
-    let mut end = text.len().min(LONGEST_LINE_BYTES);
+    let mut end = text.len().min(MAX_LINE_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }

@@ -36,11 +36,11 @@ pub mod deadman;
 mod identity;
 mod journal;
 pub mod launch;
+mod priority;
 mod process;
 mod records;
 pub mod sentinel;
-mod standing;
-pub mod starting;
+pub mod startup;
 mod sys;
 pub mod wire;
 

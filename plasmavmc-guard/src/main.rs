@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use plasmavmc_guard::daemon::{CAN_RESUME, Guard, GuardError, Options};
-use plasmavmc_guard::starting::{self, HELD};
+use plasmavmc_guard::daemon::{CAN_RESUME, Guard, GuardError, GuardOptions};
+use plasmavmc_guard::startup::{self, EXIT_LOCKED};
 use plasmavmc_guard::{claims, daemon, launch, sentinel};
 
 const USAGE: &str = "\
@@ -22,13 +22,13 @@ If the guard exits for any reason, HA VMs are frozen until the next guard receiv
 ";
 
 enum Invocation {
-    Run(Options),
-    Start(Options),
+    Run(GuardOptions),
+    Start(GuardOptions),
     Launch,
     Resume,
     CanResume(String),
     ReadClaims,
-    Watch,
+    Sentinel,
     Help,
     Version,
 }
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
         Invocation::Launch => launch::run(),
         Invocation::CanResume(version) if daemon::can_resume(&version) => ExitCode::from(CAN_RESUME),
         Invocation::CanResume(_) => ExitCode::FAILURE,
-        Invocation::Watch => sentinel::run(),
+        Invocation::Sentinel => sentinel::run(),
         Invocation::ReadClaims => claims::run(std::env::args().skip(2)),
         Invocation::Help => {
             print!("{USAGE}");
@@ -56,11 +56,11 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Invocation::Run(options) => finish(Guard::start(options).and_then(|mut guard| {
-            starting::announce();
+            startup::notify_ready();
             guard.run()
         })),
         Invocation::Resume => finish(Guard::resume().and_then(|mut guard| guard.run())),
-        Invocation::Start(options) => finish(starting::start(&options)),
+        Invocation::Start(options) => finish(startup::start(&options)),
     }
 }
 
@@ -71,9 +71,13 @@ fn finish<E: Into<anyhow::Error>>(outcome: Result<(), E>) -> ExitCode {
     eprintln!("plasmavmc-guard: {error:#}");
     let held = matches!(
         error.downcast_ref(),
-        Some(GuardError::Directory(daemon::DirectoryError::Held))
+        Some(GuardError::Directory(daemon::DirectoryError::Locked))
     );
-    if held { ExitCode::from(HELD) } else { ExitCode::FAILURE }
+    if held {
+        ExitCode::from(EXIT_LOCKED)
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, String> {
@@ -84,7 +88,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, Stri
         launch::COMMAND => Ok(Invocation::Launch),
         daemon::RESUME_COMMAND => Ok(Invocation::Resume),
         daemon::CHECK_COMMAND => Ok(Invocation::CanResume(arguments.next().unwrap_or_default())),
-        sentinel::COMMAND => Ok(Invocation::Watch),
+        sentinel::COMMAND => Ok(Invocation::Sentinel),
         claims::COMMAND => Ok(Invocation::ReadClaims),
         "--help" | "-h" | "help" => Ok(Invocation::Help),
         "--version" | "-V" => Ok(Invocation::Version),
@@ -92,7 +96,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, Stri
     }
 }
 
-fn parse_options(mut arguments: impl Iterator<Item = String>) -> Result<Options, String> {
+fn parse_options(mut arguments: impl Iterator<Item = String>) -> Result<GuardOptions, String> {
     let mut directory = None;
     let mut leave_running = false;
     while let Some(argument) = arguments.next() {
@@ -105,7 +109,7 @@ fn parse_options(mut arguments: impl Iterator<Item = String>) -> Result<Options,
     let directory = directory.ok_or("--dir DIRECTORY is required")?;
     // The guard changes into its directory, so paths that it keeps must be absolute.
     let directory = std::path::absolute(PathBuf::from(directory)).map_err(|error| format!("--dir: {error}"))?;
-    Ok(Options {
+    Ok(GuardOptions {
         directory,
         leave_running,
     })

@@ -18,35 +18,35 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Exit, Key, Lease};
+use crate::wire::{ChildExit, ChildKey, Lease};
 
 const LOCK: &str = "guard.lock";
 const RECORDS: &str = "children";
 /// The attempts take half a second together. The lock is normally free within milliseconds.
-const LOOKS_AT_LOCK: u32 = 50;
-const BETWEEN_LOOKS: Timespec = Timespec {
+const LOCK_ATTEMPTS: u32 = 50;
+const LOCK_RETRY_INTERVAL: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 10_000_000,
 };
 const VERSION: u32 = 1;
 /// A record has a few hundred bytes. A longer file is not a record.
-const LONGEST_RECORD_BYTES: u64 = 64 * 1024;
+const MAX_RECORD_BYTES: u64 = 64 * 1024;
 
 /// What the guard stores about a child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct ChildRecord {
     pub v: u32,
     pub boot_id: String,
-    pub key: Key,
+    pub key: ChildKey,
     pub pid: i32,
     pub start_ticks: u64,
-    pub cgroup: Option<CgroupMark>,
+    pub cgroup: Option<CgroupBaseline>,
     pub notes: Vec<String>,
     /// Absent while the child runs.
-    pub exit: Option<Exit>,
+    pub exit: Option<ChildExit>,
     /// Absent if the child is not leased, and in records of a release without leases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<KeptLease>,
+    pub lease: Option<LeaseRecord>,
     /// The number of the last order that made a running child leased or not leased; 0 if there was none.
     #[serde(default)]
     pub lease_order: u64,
@@ -55,13 +55,13 @@ pub struct Record {
 /// What the record stores about a child's lease: everything that the next guard needs to take the child over. The
 /// deadline is not part of it: it does not belong to a child, and only a session may set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptLease {
+pub struct LeaseRecord {
     pub incarnation: Incarnation,
     pub claims: Vec<String>,
     pub frozen: bool,
 }
 
-impl From<Lease> for KeptLease {
+impl From<Lease> for LeaseRecord {
     fn from(lease: Lease) -> Self {
         Self {
             incarnation: lease.incarnation,
@@ -73,13 +73,13 @@ impl From<Lease> for KeptLease {
 
 /// A child's cgroup, and how many OOM kills it had counted before the child started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CgroupMark {
+pub struct CgroupBaseline {
     pub directory: String,
     pub oom_kills_before: u64,
 }
 
-impl Record {
-    pub fn new(boot_id: &str, key: Key, pid: i32, start_ticks: u64) -> Self {
+impl ChildRecord {
+    pub fn new(boot_id: &str, key: ChildKey, pid: i32, start_ticks: u64) -> Self {
         Self {
             v: VERSION,
             boot_id: boot_id.to_owned(),
@@ -98,7 +98,7 @@ impl Record {
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     #[error("another guard is using this directory: connect to that guard or use a different directory")]
-    Held,
+    Locked,
     #[error("cannot {action}")]
     Io {
         action: &'static str,
@@ -107,50 +107,50 @@ pub enum DirectoryError {
     },
 }
 
-fn cannot(action: &'static str) -> impl FnOnce(io::Error) -> DirectoryError {
+fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> DirectoryError {
     move |source| DirectoryError::Io { action, source }
 }
 
 /// Creates the directory if it is missing, changes into it, and locks it until the returned descriptor is closed. From
 /// then on all paths are relative to it.
-pub fn enter(directory: &Path) -> Result<OwnedFd, DirectoryError> {
+pub fn enter_and_lock(directory: &Path) -> Result<OwnedFd, DirectoryError> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
     builder
         .create(directory)
-        .map_err(cannot("create the guard's directory"))?;
-    std::env::set_current_dir(directory).map_err(cannot("enter the guard's directory"))?;
+        .map_err(io_error("create the guard's directory"))?;
+    std::env::set_current_dir(directory).map_err(io_error("enter the guard's directory"))?;
     let lock = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
         .open(LOCK)
-        .map_err(cannot("open the guard's lock file"))?;
-    take(&lock)?;
+        .map_err(io_error("open the guard's lock file"))?;
+    acquire_lock(&lock)?;
     builder
         .create(RECORDS)
-        .map_err(cannot("create the records directory"))?;
+        .map_err(io_error("create the records directory"))?;
     Ok(lock.into())
 }
 
 /// Takes the lock, with retries. The lock may seem held for a moment after a guard was killed: the kernel closes the
 /// descriptors of a process after other processes see it exit, and a launcher that the guard had just started keeps a
 /// copy until its exec. There is no event to wait for, only time.
-fn take(lock: &File) -> Result<(), DirectoryError> {
-    for _ in 0..LOOKS_AT_LOCK {
+fn acquire_lock(lock: &File) -> Result<(), DirectoryError> {
+    for _ in 0..LOCK_ATTEMPTS {
         match rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
             Err(Errno::WOULDBLOCK) => {}
-            Err(errno) => return Err(cannot("lock the guard's directory")(errno.into())),
+            Err(errno) => return Err(io_error("lock the guard's directory")(errno.into())),
         }
         // If a signal interrupts the wait, the next attempt is only earlier.
-        let _ = poll(&mut [], Some(&BETWEEN_LOOKS));
+        let _ = poll(&mut [], Some(&LOCK_RETRY_INTERVAL));
     }
-    Err(DirectoryError::Held)
+    Err(DirectoryError::Locked)
 }
 
-pub fn write(record: &Record) -> io::Result<()> {
+pub fn write(record: &ChildRecord) -> io::Result<()> {
     let path = path_of(record.key.vm);
     // Readers only read files that end in .json, so they ignore a half-written one.
     let temporary = format!("{path}.new");
@@ -159,23 +159,23 @@ pub fn write(record: &Record) -> io::Result<()> {
 }
 
 pub fn remove(vm: VmId) -> io::Result<()> {
-    remove_file_named(&path_of(vm))
+    remove_if_exists(&path_of(vm))
 }
 
 /// A file in the directory of records, with its record or the reason why it could not be read.
-pub struct Found {
+pub struct RecordFile {
     pub name: String,
-    pub record: Result<Record, String>,
+    pub record: Result<ChildRecord, String>,
 }
 
 /// Reads all records. Deletes files that an interrupted write left behind.
-pub fn read_all() -> io::Result<Vec<Found>> {
+pub fn read_all() -> io::Result<Vec<RecordFile>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(RECORDS)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name.ends_with(".json") {
             let record = read(&name);
-            found.push(Found { name, record });
+            found.push(RecordFile { name, record });
         } else {
             remove_named(&name)?;
         }
@@ -186,13 +186,13 @@ pub fn read_all() -> io::Result<Vec<Found>> {
 
 /// Deletes a record by the file name that [`read_all`] returned.
 pub fn remove_named(name: &str) -> io::Result<()> {
-    remove_file_named(&format!("{RECORDS}/{name}"))
+    remove_if_exists(&format!("{RECORDS}/{name}"))
 }
 
-fn read(name: &str) -> Result<Record, String> {
+fn read(name: &str) -> Result<ChildRecord, String> {
     let file = File::open(format!("{RECORDS}/{name}")).map_err(|error| error.to_string())?;
-    let text = io::read_to_string(io::Read::take(file, LONGEST_RECORD_BYTES)).map_err(|error| error.to_string())?;
-    let record: Record = serde_json::from_str(&text).map_err(|error| format!("invalid record: {error}"))?;
+    let text = io::read_to_string(io::Read::take(file, MAX_RECORD_BYTES)).map_err(|error| error.to_string())?;
+    let record: ChildRecord = serde_json::from_str(&text).map_err(|error| format!("invalid record: {error}"))?;
     if record.v != VERSION {
         return Err(format!("unsupported version {}, expected {VERSION}", record.v));
     }
@@ -210,7 +210,7 @@ fn path_of(vm: VmId) -> String {
     format!("{RECORDS}/{}", file_name(vm))
 }
 
-fn remove_file_named(path: &str) -> io::Result<()> {
+fn remove_if_exists(path: &str) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         outcome => outcome,

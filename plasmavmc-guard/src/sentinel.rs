@@ -22,16 +22,16 @@ use std::process::ExitCode;
 use rustix::io::Errno;
 use rustix::process::{Signal, pidfd_send_signal};
 
-use crate::process::{self, ITSELF};
-use crate::wire::socket::{self, Received};
-use crate::{standing, sys};
+use crate::process::{self, SELF_EXE};
+use crate::wire::socket::{self, ReceiveOutcome};
+use crate::{priority, sys};
 
 /// The word on the command line that makes this program a sentinel.
 pub const COMMAND: &str = "stop-on-death";
 
-const DESCRIPTORS_A_PACKET: usize = 200;
+const DESCRIPTORS_PER_PACKET: usize = 200;
 /// What may be meant for the guard and must not end its sentinel with it.
-const NOT_FOR_US: [i32; 3] = [
+const BLOCKED_SIGNALS: [i32; 3] = [
     signal_hook::consts::SIGHUP,
     signal_hook::consts::SIGINT,
     signal_hook::consts::SIGTERM,
@@ -40,18 +40,18 @@ const NOT_FOR_US: [i32; 3] = [
 /// Keeps watch until the guard is gone.
 pub fn run() -> ExitCode {
     // It acts for the guard, so it stands as the guard does: without, it acts all the same.
-    let _ = standing::take();
+    let _ = priority::elevate();
     let _ = rustix::process::setsid();
-    let _ = sys::hold_signals_back(&NOT_FOR_US);
+    let _ = sys::block_signals(&BLOCKED_SIGNALS);
     let guard = io::stdin();
     // A guard that is gone already does not hear it, and what it sent still counts.
     let _ = socket::send(&guard, b"ready", &[]);
     let mut children: Vec<OwnedFd> = Vec::new();
     loop {
-        match socket::receive_waiting(&guard, DESCRIPTORS_A_PACKET) {
-            Ok(Received::Packet { descriptors, .. }) => children.extend(descriptors),
+        match socket::receive_blocking(&guard, DESCRIPTORS_PER_PACKET) {
+            Ok(ReceiveOutcome::Packet { descriptors, .. }) => children.extend(descriptors),
             Err(Errno::INTR) => {}
-            Ok(Received::Closed | Received::Cut) | Err(_) => break,
+            Ok(ReceiveOutcome::Closed | ReceiveOutcome::Truncated) | Err(_) => break,
         }
     }
     for child in &children {
@@ -75,10 +75,10 @@ pub struct Sentinel {
 pub fn start<'a>(children: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<Sentinel> {
     let (ours, theirs) = socket::pair()?;
     let children: Vec<BorrowedFd<'_>> = children.collect();
-    for chunk in children.chunks(DESCRIPTORS_A_PACKET) {
+    for chunk in children.chunks(DESCRIPTORS_PER_PACKET) {
         socket::send(&ours, b"children", chunk)?;
     }
-    let started = process::start(Path::new(ITSELF), &[COMMAND], Some(theirs.as_fd()), None)?;
+    let started = process::start(Path::new(SELF_EXE), &[COMMAND], Some(theirs.as_fd()), None)?;
     Ok(Sentinel {
         socket: ours,
         pidfd: started.pidfd,
@@ -88,8 +88,8 @@ pub fn start<'a>(children: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<S
 
 impl Sentinel {
     /// Takes its word that it is ready, if that has come.
-    pub fn hear(&mut self) {
-        self.is_ready |= matches!(socket::receive(&self.socket), Ok(Received::Packet { .. }));
+    pub fn poll_ready(&mut self) {
+        self.is_ready |= matches!(socket::receive(&self.socket), Ok(ReceiveOutcome::Packet { .. }));
     }
 
     /// One more child for it to stop.

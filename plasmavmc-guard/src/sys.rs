@@ -26,8 +26,8 @@ pub fn schedule_round_robin() -> io::Result<()> {
     }
 }
 
-/// Holds these signals back until [`let_signals_through`]; also across an exec.
-pub fn hold_signals_back(signals: &[i32]) -> io::Result<()> {
+/// Holds these signals back until [`unblock_signals`]; also across an exec.
+pub fn block_signals(signals: &[i32]) -> io::Result<()> {
     let mut set = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: sigemptyset initialises the set it is given; sigaddset is given that initialised set, and an
     // invalid signal number makes it fail, not misbehave; pthread_sigmask reads the set and accepts a null
@@ -47,7 +47,7 @@ pub fn hold_signals_back(signals: &[i32]) -> io::Result<()> {
 }
 
 /// Lets all signals through that wait or come.
-pub fn let_signals_through() -> io::Result<()> {
+pub fn unblock_signals() -> io::Result<()> {
     let mut set = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: as above: the set is initialised by sigemptyset before it is read.
     let outcome = unsafe {
@@ -74,7 +74,7 @@ pub fn replace_program(program: &CStr, arguments: &[&CStr]) -> io::Error {
 }
 
 /// The exit code of a process whose program could not be executed, as shells have it.
-pub const NOT_EXECUTED: u8 = 127;
+pub const EXIT_EXEC_FAILED: u8 = 127;
 
 /// Starts a program with these three descriptors, an empty environment and nothing else of this process, and
 /// returns its pid at once. std's `Command` waits until the exec is done, and that may take as long as a disk
@@ -97,7 +97,7 @@ pub fn fork_and_execute(program: &CStr, arguments: &[CString], descriptors: [Bor
             // While its exec hangs it holds nothing open: no lock, no socket, no end of a pipe.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0);
             libc::execve(program.as_ptr(), argv.as_ptr(), environment.as_ptr());
-            libc::_exit(NOT_EXECUTED.into());
+            libc::_exit(EXIT_EXEC_FAILED.into());
         }
         pid
     };

@@ -16,12 +16,12 @@ use sha2::{Digest, Sha256};
 
 use crate::IdentityError;
 
-const CERTIFICATE: &str = "ca.pem";
-const KEY: &str = "ca.key";
+const CERTIFICATE_FILE: &str = "ca.pem";
+const KEY_FILE: &str = "ca.key";
 /// The directory of an authority that is to replace the present one.
-pub(crate) const NEXT: &str = "next";
+pub(crate) const NEXT_DIR: &str = "next";
 /// It is the same for all clusters, so that an issuer can be made from the key alone.
-const NAME: &str = "PlasmaVMC cluster";
+const COMMON_NAME: &str = "PlasmaVMC cluster";
 
 /// The SHA-256 of a certificate. Whoever knows it recognizes the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Authority {
     pub fn load(directory: &Path) -> Result<Option<Self>, IdentityError> {
         match Self::read(directory)? {
             // It is just being replaced, or the host was stopped meanwhile.
-            None => Self::read(&directory.join(NEXT)),
+            None => Self::read(&directory.join(NEXT_DIR)),
             found => Ok(found),
         }
     }
@@ -109,11 +109,11 @@ impl Authority {
             let path = directory.join(name);
             fs::read_to_string(&path).map_err(|source| IdentityError::Io { path, source })
         };
-        let certificate = match read(CERTIFICATE) {
+        let certificate = match read(CERTIFICATE_FILE) {
             Err(IdentityError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(None),
             certificate => certificate?,
         };
-        let loaded = Self::from_pem(&certificate, &read(KEY)?);
+        let loaded = Self::from_pem(&certificate, &read(KEY_FILE)?);
         loaded.map(Some).map_err(|reason| IdentityError::Damaged {
             path: directory.to_owned(),
             reason,
@@ -139,8 +139,8 @@ impl Authority {
             written.map_err(|source| IdentityError::Io { path, source })
         };
         remove_certificate(directory)?;
-        write(KEY, 0o600, &self.key_pem)?;
-        write(CERTIFICATE, 0o644, &self.certificate_pem)
+        write(KEY_FILE, 0o600, &self.key_pem)?;
+        write(CERTIFICATE_FILE, 0o644, &self.certificate_pem)
     }
 
     pub fn fingerprint(&self) -> Fingerprint {
@@ -163,7 +163,7 @@ impl Authority {
 
 /// The certificate is written last and removed first: where it exists, its key does, too.
 pub(crate) fn remove_certificate(directory: &Path) -> Result<(), IdentityError> {
-    let path = directory.join(CERTIFICATE);
+    let path = directory.join(CERTIFICATE_FILE);
     match fs::remove_file(&path) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(IdentityError::Io { path, source }),
         _ => Ok(()),
@@ -172,7 +172,7 @@ pub(crate) fn remove_certificate(directory: &Path) -> Result<(), IdentityError> 
 
 fn parameters() -> CertificateParams {
     let mut parameters = CertificateParams::default();
-    parameters.distinguished_name.push(DnType::CommonName, NAME);
+    parameters.distinguished_name.push(DnType::CommonName, COMMON_NAME);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters
@@ -193,11 +193,11 @@ mod tests {
         authority.save(&directory).unwrap();
         let loaded = Authority::load(&directory).unwrap().unwrap();
         assert_eq!(loaded.fingerprint(), authority.fingerprint());
-        let mode = fs::metadata(directory.join(KEY)).unwrap().permissions().mode();
+        let mode = fs::metadata(directory.join(KEY_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert!(!format!("{loaded:?}").contains("PRIVATE"));
 
-        fs::write(directory.join(KEY), "nonsense").unwrap();
+        fs::write(directory.join(KEY_FILE), "nonsense").unwrap();
         let error = Authority::load(&directory).unwrap_err().to_string();
         assert!(error.contains("copy it from another host"), "{error}");
     }

@@ -31,7 +31,7 @@ impl Secret {
     }
 
     /// Compares every byte of the hashes, so that the time does not depend on the content.
-    pub fn has_hash(&self, hash: &[u8; 32]) -> bool {
+    pub fn matches_hash(&self, hash: &[u8; 32]) -> bool {
         let differ = |differ, (one, other): (&u8, &u8)| differ | (one ^ other);
         self.hash().iter().zip(hash).fold(0, differ) == 0
     }
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn a_secret_is_known_by_its_hash() {
         let secret = Secret::generate();
-        assert!(secret.has_hash(&secret.hash()));
-        assert!(!Secret::generate().has_hash(&secret.hash()));
+        assert!(secret.matches_hash(&secret.hash()));
+        assert!(!Secret::generate().matches_hash(&secret.hash()));
     }
 }

@@ -12,38 +12,38 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::authority::{NEXT, remove_certificate};
+use crate::authority::{NEXT_DIR, remove_certificate};
 use crate::{Authority, Fingerprint, HostTls, IdentityError};
 
-const OLD: &str = "old";
+const OLD_DIR: &str = "old";
 
 /// The authorities of this host. Its TLS configurations follow them.
 #[derive(Debug)]
 pub struct Keyring {
     directory: PathBuf,
     tls: HostTls,
-    keys: Mutex<Keys>,
+    keys: Mutex<AuthoritySet>,
 }
 
 #[derive(Debug, Clone)]
-struct Keys {
-    shown: Authority,
+struct AuthoritySet {
+    active: Authority,
     next: Option<Authority>,
     old: Option<Authority>,
 }
 
 impl Keyring {
-    /// Continues with what is in the directory. `shown` was loaded from there.
-    pub fn open(directory: &Path, shown: Authority, tls: HostTls) -> Result<Self, IdentityError> {
+    /// Continues with what is in the directory. `active` was loaded from there.
+    pub fn open(directory: &Path, active: Authority, tls: HostTls) -> Result<Self, IdentityError> {
         if Authority::read(directory)?.is_none() {
             // The host was stopped while it took the new one up.
-            shown.save(directory)?;
+            active.save(directory)?;
         }
-        let is_other = |other: &Authority| other.fingerprint() != shown.fingerprint();
-        let keys = Keys {
-            next: Authority::read(&directory.join(NEXT))?.filter(is_other),
-            old: Authority::read(&directory.join(OLD))?.filter(is_other),
-            shown,
+        let is_other = |other: &Authority| other.fingerprint() != active.fingerprint();
+        let keys = AuthoritySet {
+            next: Authority::read(&directory.join(NEXT_DIR))?.filter(is_other),
+            old: Authority::read(&directory.join(OLD_DIR))?.filter(is_other),
+            active,
         };
         keys.apply(&tls, directory)?;
         Ok(Self {
@@ -54,13 +54,13 @@ impl Keyring {
     }
 
     /// The authority whose certificates this host shows.
-    pub fn shown(&self) -> Authority {
-        self.lock().keys.shown.clone()
+    pub fn active(&self) -> Authority {
+        self.lock().keys.active.clone()
     }
 
     /// Nobody else changes anything while the result exists.
-    pub fn lock(&self) -> Held<'_> {
-        Held {
+    pub fn lock(&self) -> LockedKeyring<'_> {
+        LockedKeyring {
             directory: &self.directory,
             tls: &self.tls,
             keys: self.keys.lock().unwrap_or_else(PoisonError::into_inner),
@@ -68,24 +68,24 @@ impl Keyring {
     }
 }
 
-impl Keys {
+impl AuthoritySet {
     fn apply(&self, tls: &HostTls, directory: &Path) -> Result<(), IdentityError> {
         let others: Vec<&Authority> = self.next.iter().chain(&self.old).collect();
-        tls.trust(&self.shown, &others, directory)
+        tls.trust(&self.active, &others, directory)
     }
 }
 
 /// The authorities of a host, while they are looked at or changed.
 #[derive(Debug)]
-pub struct Held<'a> {
+pub struct LockedKeyring<'a> {
     directory: &'a Path,
     tls: &'a HostTls,
-    keys: MutexGuard<'a, Keys>,
+    keys: MutexGuard<'a, AuthoritySet>,
 }
 
-impl Held<'_> {
-    pub fn shown(&self) -> Fingerprint {
-        self.keys.shown.fingerprint()
+impl LockedKeyring<'_> {
+    pub fn active(&self) -> Fingerprint {
+        self.keys.active.fingerprint()
     }
 
     pub fn next(&self) -> Option<Fingerprint> {
@@ -97,49 +97,49 @@ impl Held<'_> {
     }
 
     /// Also accepts this authority from now on. What an earlier replacement has left is dropped.
-    pub fn accept(&mut self, next: Authority) -> Result<(), IdentityError> {
-        next.save(&self.directory.join(NEXT))?;
+    pub fn trust_next(&mut self, next: Authority) -> Result<(), IdentityError> {
+        next.save(&self.directory.join(NEXT_DIR))?;
         // Others may show certificates of it soon. So the new directory must survive a power loss.
         let synced = fs::File::open(self.directory).and_then(|directory| directory.sync_all());
         synced.map_err(|source| IdentityError::Io {
             path: self.directory.to_owned(),
             source,
         })?;
-        self.turn_into(Keys {
-            shown: self.keys.shown.clone(),
+        self.replace_keys(AuthoritySet {
+            active: self.keys.active.clone(),
             next: Some(next),
             old: None,
         })?;
-        remove(&self.directory.join(OLD))
+        remove(&self.directory.join(OLD_DIR))
     }
 
     /// Shows certificates of the next authority, and still accepts those of the present one.
-    pub fn show_next(&mut self) -> Result<(), IdentityError> {
+    pub fn activate_next(&mut self) -> Result<(), IdentityError> {
         let Some(next) = self.keys.next.clone() else {
             return Ok(());
         };
-        let old = self.keys.shown.clone();
-        old.save(&self.directory.join(OLD))?;
+        let old = self.keys.active.clone();
+        old.save(&self.directory.join(OLD_DIR))?;
         next.save(self.directory)?;
-        self.turn_into(Keys {
-            shown: next,
+        self.replace_keys(AuthoritySet {
+            active: next,
             next: None,
             old: Some(old),
         })?;
-        remove(&self.directory.join(NEXT))
+        remove(&self.directory.join(NEXT_DIR))
     }
 
     /// Accepts only certificates of the authority that this host shows.
-    pub fn drop_others(&mut self) -> Result<(), IdentityError> {
-        forget_others(self.directory)?;
-        self.turn_into(Keys {
-            shown: self.keys.shown.clone(),
+    pub fn drop_inactive(&mut self) -> Result<(), IdentityError> {
+        remove_inactive_authorities(self.directory)?;
+        self.replace_keys(AuthoritySet {
+            active: self.keys.active.clone(),
             next: None,
             old: None,
         })
     }
 
-    fn turn_into(&mut self, keys: Keys) -> Result<(), IdentityError> {
+    fn replace_keys(&mut self, keys: AuthoritySet) -> Result<(), IdentityError> {
         keys.apply(self.tls, self.directory)?;
         *self.keys = keys;
         Ok(())
@@ -147,9 +147,9 @@ impl Held<'_> {
 }
 
 /// Removes all authorities from a directory but the one that its host shows.
-pub fn forget_others(directory: &Path) -> Result<(), IdentityError> {
-    remove(&directory.join(NEXT))?;
-    remove(&directory.join(OLD))
+pub fn remove_inactive_authorities(directory: &Path) -> Result<(), IdentityError> {
+    remove(&directory.join(NEXT_DIR))?;
+    remove(&directory.join(OLD_DIR))
 }
 
 fn remove(directory: &Path) -> Result<(), IdentityError> {
@@ -172,15 +172,15 @@ mod tests {
 
     /// As after a restart.
     fn open(directory: &Path) -> Keyring {
-        let shown = Authority::load(directory).unwrap().unwrap();
-        let tls = shown.host_tls(HOST.parse().unwrap(), &[]).unwrap();
-        Keyring::open(directory, shown, tls).unwrap()
+        let active = Authority::load(directory).unwrap().unwrap();
+        let tls = active.host_tls(HOST.parse().unwrap(), &[]).unwrap();
+        Keyring::open(directory, active, tls).unwrap()
     }
 
-    fn check(directory: &Path, shown: &Authority, next: Option<&Authority>, has_old: bool) {
+    fn check(directory: &Path, active: &Authority, next: Option<&Authority>, has_old: bool) {
         let keyring = open(directory);
         let held = keyring.lock();
-        assert_eq!(held.shown(), shown.fingerprint());
+        assert_eq!(held.active(), active.fingerprint());
         assert_eq!(held.next(), next.map(Authority::fingerprint));
         assert_eq!(held.has_old(), has_old);
     }
@@ -192,12 +192,15 @@ mod tests {
         let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
         old.save(directory).unwrap();
         check(directory, &old, None, false);
-        open(directory).lock().accept(Authority::generate().unwrap()).unwrap();
-        open(directory).lock().accept(new.clone()).unwrap();
+        open(directory)
+            .lock()
+            .trust_next(Authority::generate().unwrap())
+            .unwrap();
+        open(directory).lock().trust_next(new.clone()).unwrap();
         check(directory, &old, Some(&new), false);
-        open(directory).lock().show_next().unwrap();
+        open(directory).lock().activate_next().unwrap();
         check(directory, &new, None, true);
-        open(directory).lock().drop_others().unwrap();
+        open(directory).lock().drop_inactive().unwrap();
         check(directory, &new, None, false);
     }
 
@@ -206,11 +209,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
-        // As `show_next` leaves it before the new certificate is written.
-        old.save(&directory.join(OLD)).unwrap();
-        new.save(&directory.join(NEXT)).unwrap();
+        // As `activate_next` leaves it before the new certificate is written.
+        old.save(&directory.join(OLD_DIR)).unwrap();
+        new.save(&directory.join(NEXT_DIR)).unwrap();
         check(directory, &new, None, true);
-        forget_others(directory).unwrap();
+        remove_inactive_authorities(directory).unwrap();
         check(directory, &new, None, false);
     }
 }

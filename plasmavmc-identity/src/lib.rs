@@ -20,8 +20,8 @@ use std::path::PathBuf;
 
 pub use authority::{Authority, Fingerprint};
 pub use invitation::{Invitation, Secret};
-pub use keyring::{Held, Keyring, forget_others};
-pub use tls::{HostTls, connects_to, host_of};
+pub use keyring::{Keyring, LockedKeyring, remove_inactive_authorities};
+pub use tls::{HostTls, certificate_host_id, pinned_client_config};
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
@@ -34,7 +34,7 @@ pub enum IdentityError {
     #[error("{path} is damaged ({reason}); copy it from another host of the cluster")]
     Damaged { path: PathBuf, reason: String },
     #[error("failed to create a certificate")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
     #[error("failed to set up TLS")]
     Tls(#[from] rustls::Error),
     #[error("failed to set up TLS")]

@@ -4,7 +4,7 @@
 //!   members   server <- server    both show a certificate
 //!   clients   server <- person    the server shows one; root on a host can show one, others log in
 //! ```
-//! The configurations of a host ask [`Trust`] at each connection, so that the key of the cluster can be replaced while
+//! The configurations of a host ask [`TrustStore`] at each connection, so that the key of the cluster can be replaced while
 //! everything runs. No session is resumed: that would skip this question.
 
 use std::fs::{self, OpenOptions};
@@ -33,9 +33,9 @@ use rustls::{
 use crate::{Authority, Fingerprint, IdentityError};
 
 /// Names a host in its certificate.
-const HOST: &str = "plasmavmc:host:";
+const HOST_URI_PREFIX: &str = "plasmavmc:host:";
 /// The file with the certificate of this host, and its key.
-const OWN: &str = "host.key";
+const HOST_KEY_FILE: &str = "host.key";
 const HTTP_2: &[u8] = b"h2";
 /// Browsers without HTTP/2, and the metrics.
 const HTTP_1: &[u8] = b"http/1.1";
@@ -44,26 +44,26 @@ const HTTP_1: &[u8] = b"http/1.1";
 #[derive(Debug, Clone)]
 pub struct HostTls {
     /// For connections from other servers.
-    pub members: Arc<ServerConfig>,
+    pub cluster_port: Arc<ServerConfig>,
     /// For connections from clients.
-    pub clients: Arc<ServerConfig>,
+    pub client_port: Arc<ServerConfig>,
     /// For connections to other servers.
-    pub connects: Arc<ClientConfig>,
-    trust: Arc<Trust>,
+    pub client_config: Arc<ClientConfig>,
+    trust: Arc<TrustStore>,
 }
 
 impl Authority {
     /// Makes a certificate for a server. `names` are the names and addresses that browsers know it by.
     pub fn host_tls(&self, host: HostId, names: &[String]) -> Result<HostTls, IdentityError> {
-        let now = Trusted::new(self, &[], certificate_of(self, host, names, None)?)?;
-        let hints = now.clients.root_hint_subjects().to_vec();
-        let trust = Arc::new(Trust {
+        let now = TrustState::new(self, &[], load_or_issue_certificate(self, host, names, None)?)?;
+        let hints = now.client_verifier.root_hint_subjects().to_vec();
+        let trust = Arc::new(TrustStore {
             host,
             names: names.to_vec(),
-            now: RwLock::new(now),
+            current: RwLock::new(now),
         });
         let accepts = |is_mandatory, protocols: &[&[u8]]| -> Result<Arc<ServerConfig>, IdentityError> {
-            let verifier = HostsOfCluster {
+            let verifier = ClusterClientVerifier {
                 trust: Arc::clone(&trust),
                 is_mandatory,
                 hints: hints.clone(),
@@ -78,9 +78,9 @@ impl Authority {
             Ok(Arc::new(config))
         };
         Ok(HostTls {
-            members: accepts(true, &[HTTP_2])?,
-            clients: accepts(false, &[HTTP_2, HTTP_1])?,
-            connects: connects(Servers::Trusted(Arc::clone(&trust)))?,
+            cluster_port: accepts(true, &[HTTP_2])?,
+            client_port: accepts(false, &[HTTP_2, HTTP_1])?,
+            client_config: client_config(TrustedServers::TrustState(Arc::clone(&trust)))?,
             trust,
         })
     }
@@ -90,51 +90,56 @@ impl HostTls {
     /// From now on, new connections show a certificate of the first authority, and accept those of all.
     pub(crate) fn trust(
         &self,
-        shown: &Authority,
+        active: &Authority,
         others: &[&Authority],
         directory: &Path,
     ) -> Result<(), IdentityError> {
-        let own = certificate_of(shown, self.trust.host, &self.trust.names, Some(&directory.join(OWN)))?;
-        let now = Trusted::new(shown, others, own)?;
-        *self.trust.now.write().unwrap_or_else(PoisonError::into_inner) = now;
+        let own = load_or_issue_certificate(
+            active,
+            self.trust.host,
+            &self.trust.names,
+            Some(&directory.join(HOST_KEY_FILE)),
+        )?;
+        let now = TrustState::new(active, others, own)?;
+        *self.trust.current.write().unwrap_or_else(PoisonError::into_inner) = now;
         Ok(())
     }
 }
 
 /// What the configurations of one host share.
 #[derive(Debug)]
-struct Trust {
+struct TrustStore {
     host: HostId,
     names: Vec<String>,
-    now: RwLock<Trusted>,
+    current: RwLock<TrustState>,
 }
 
 #[derive(Debug, Clone)]
-struct Trusted {
+struct TrustState {
     /// The own certificate.
-    shown: Arc<CertifiedKey>,
-    servers: Vec<Fingerprint>,
-    clients: Arc<dyn ClientCertVerifier>,
+    certificate: Arc<CertifiedKey>,
+    authorities: Vec<Fingerprint>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl Trusted {
-    fn new(shown: &Authority, others: &[&Authority], own: CertifiedKey) -> Result<Self, IdentityError> {
+impl TrustState {
+    fn new(active: &Authority, others: &[&Authority], own: CertifiedKey) -> Result<Self, IdentityError> {
         let mut roots = RootCertStore::empty();
-        let mut servers = Vec::new();
-        for authority in [shown].iter().chain(others) {
+        let mut authorities = Vec::new();
+        for authority in [active].iter().chain(others) {
             roots.add(authority.certificate.clone())?;
-            servers.push(authority.fingerprint());
+            authorities.push(authority.fingerprint());
         }
         Ok(Self {
-            shown: Arc::new(own),
-            servers,
-            clients: WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()?,
+            certificate: Arc::new(own),
+            authorities,
+            client_verifier: WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()?,
         })
     }
 }
 
 /// The certificate of a host. It is kept in a file, because browsers warn again whenever it changes.
-fn certificate_of(
+fn load_or_issue_certificate(
     authority: &Authority,
     host: HostId,
     names: &[String],
@@ -150,9 +155,9 @@ fn certificate_of(
         names.join(" "),
         authority.fingerprint()
     );
-    let kept = file.and_then(|file| fs::read_to_string(file).ok());
-    if let Some(kept) = kept.and_then(|kept| read(kept.strip_prefix(&heading)?)) {
-        return Ok(kept);
+    let cached = file.and_then(|file| fs::read_to_string(file).ok());
+    if let Some(cached) = cached.and_then(|cached| read(cached.strip_prefix(&heading)?)) {
+        return Ok(cached);
     }
     let pem = issue(authority, host, names)?;
     if let Some(file) = file {
@@ -172,7 +177,7 @@ fn certificate_of(
 fn issue(authority: &Authority, host: HostId, names: &[String]) -> Result<String, IdentityError> {
     let key = KeyPair::generate()?;
     let mut parameters = CertificateParams::new(names)?;
-    let uri = format!("{HOST}{host}").try_into()?;
+    let uri = format!("{HOST_URI_PREFIX}{host}").try_into()?;
     parameters.subject_alt_names.push(SanType::URI(uri));
     parameters
         .distinguished_name
@@ -182,21 +187,21 @@ fn issue(authority: &Authority, host: HostId, names: &[String]) -> Result<String
     Ok(certificate.pem() + &key.serialize_pem())
 }
 
-impl Trust {
-    fn now(&self) -> Trusted {
-        self.now.read().unwrap_or_else(PoisonError::into_inner).clone()
+impl TrustStore {
+    fn current(&self) -> TrustState {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl ResolvesServerCert for Trust {
+impl ResolvesServerCert for TrustStore {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.now().shown)
+        Some(self.current().certificate)
     }
 }
 
-impl ResolvesClientCert for Trust {
+impl ResolvesClientCert for TrustStore {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.now().shown)
+        Some(self.current().certificate)
     }
 
     fn has_certs(&self) -> bool {
@@ -206,14 +211,14 @@ impl ResolvesClientCert for Trust {
 
 /// Accepts connections from hosts of the cluster, and if a certificate is not mandatory, from others without one.
 #[derive(Debug)]
-struct HostsOfCluster {
-    trust: Arc<Trust>,
+struct ClusterClientVerifier {
+    trust: Arc<TrustStore>,
     is_mandatory: bool,
     /// The name of the authority, which stays the same. Browsers offer no certificates of others.
     hints: Vec<DistinguishedName>,
 }
 
-impl ClientCertVerifier for HostsOfCluster {
+impl ClientCertVerifier for ClusterClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.is_mandatory
     }
@@ -228,7 +233,7 @@ impl ClientCertVerifier for HostsOfCluster {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let clients = self.trust.now().clients;
+        let clients = self.trust.current().client_verifier;
         clients.verify_client_cert(end_entity, intermediates, now)
     }
 
@@ -238,7 +243,7 @@ impl ClientCertVerifier for HostsOfCluster {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let clients = self.trust.now().clients;
+        let clients = self.trust.current().client_verifier;
         clients.verify_tls12_signature(message, certificate, signature)
     }
 
@@ -248,29 +253,29 @@ impl ClientCertVerifier for HostsOfCluster {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let clients = self.trust.now().clients;
+        let clients = self.trust.current().client_verifier;
         clients.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.now().clients.supported_verify_schemes()
+        self.trust.current().client_verifier.supported_verify_schemes()
     }
 }
 
 /// Connects to servers of the cluster with this fingerprint, without a certificate.
-pub fn connects_to(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
-    connects(Servers::Of(authority))
+pub fn pinned_client_config(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
+    client_config(TrustedServers::Pinned(authority))
 }
 
-fn connects(servers: Servers) -> Result<Arc<ClientConfig>, IdentityError> {
+fn client_config(servers: TrustedServers) -> Result<Arc<ClientConfig>, IdentityError> {
     let own = match &servers {
-        Servers::Of(_) => None,
-        Servers::Trusted(trust) => Some(Arc::clone(trust)),
+        TrustedServers::Pinned(_) => None,
+        TrustedServers::TrustState(trust) => Some(Arc::clone(trust)),
     };
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(OfCluster {
+        .with_custom_certificate_verifier(Arc::new(ClusterServerVerifier {
             servers,
             provider: provider(),
         }));
@@ -292,39 +297,39 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The host that a certificate belongs to. Only for certificates that TLS has accepted.
-pub fn host_of(certificate: &CertificateDer<'_>) -> Option<HostId> {
+pub fn certificate_host_id(certificate: &CertificateDer<'_>) -> Option<HostId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let mut uris = certificate.valid_uri_names();
-    uris.find_map(|uri| uri.strip_prefix(HOST)?.parse().ok())
+    uris.find_map(|uri| uri.strip_prefix(HOST_URI_PREFIX)?.parse().ok())
 }
 
 /// Accepts the servers of one cluster. Their names and addresses do not matter, because they may change; the authority
 /// signs certificates for hosts of the cluster only.
 #[derive(Debug)]
-struct OfCluster {
-    servers: Servers,
+struct ClusterServerVerifier {
+    servers: TrustedServers,
     provider: Arc<CryptoProvider>,
 }
 
 /// Which servers to accept.
 #[derive(Debug)]
-enum Servers {
+enum TrustedServers {
     /// Those of the cluster with this fingerprint.
-    Of(Fingerprint),
+    Pinned(Fingerprint),
     /// Those that this host trusts at the moment.
-    Trusted(Arc<Trust>),
+    TrustState(Arc<TrustStore>),
 }
 
-impl Servers {
+impl TrustedServers {
     fn authorities(&self) -> Vec<Fingerprint> {
         match self {
-            Self::Of(authority) => vec![*authority],
-            Self::Trusted(trust) => trust.now().servers,
+            Self::Pinned(authority) => vec![*authority],
+            Self::TrustState(trust) => trust.current().authorities,
         }
     }
 }
 
-impl ServerCertVerifier for OfCluster {
+impl ServerCertVerifier for ClusterServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -400,8 +405,8 @@ mod tests {
             let mut stream = TlsAcceptor::from(Arc::clone(accepts)).accept(far).await?;
             stream.write_u8(1).await?;
             stream.flush().await?;
-            let shown = stream.get_ref().1.peer_certificates();
-            Ok(shown.and_then(|chain| host_of(&chain[0])))
+            let active = stream.get_ref().1.peer_certificates();
+            Ok(active.and_then(|chain| certificate_host_id(&chain[0])))
         };
         let (heard, seen) = tokio::join!(client, server);
         heard.and(seen)
@@ -412,16 +417,16 @@ mod tests {
         let (ours, foreign) = (Authority::generate().unwrap(), Authority::generate().unwrap());
         let (own, strange) = (tls(&ours), tls(&foreign));
         let host = HOST.parse::<HostId>().ok();
-        assert_eq!(meet(&own.connects, &own.members).await.unwrap(), host);
-        assert_eq!(meet(&own.connects, &own.clients).await.unwrap(), host);
-        let nobody = connects_to(ours.fingerprint()).unwrap();
-        assert_eq!(meet(&nobody, &own.clients).await.unwrap(), None);
+        assert_eq!(meet(&own.client_config, &own.cluster_port).await.unwrap(), host);
+        assert_eq!(meet(&own.client_config, &own.client_port).await.unwrap(), host);
+        let nobody = pinned_client_config(ours.fingerprint()).unwrap();
+        assert_eq!(meet(&nobody, &own.client_port).await.unwrap(), None);
         for (connects, accepts) in [
-            (&nobody, &own.members),
-            (&strange.connects, &own.members),
-            (&strange.connects, &own.clients),
-            (&own.connects, &strange.members),
-            (&nobody, &strange.clients),
+            (&nobody, &own.cluster_port),
+            (&strange.client_config, &own.cluster_port),
+            (&strange.client_config, &own.client_port),
+            (&own.client_config, &strange.cluster_port),
+            (&nobody, &strange.client_port),
         ] {
             assert!(meet(connects, accepts).await.is_err());
         }
@@ -432,26 +437,26 @@ mod tests {
         let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
         let (one, other, thief) = (tls(&old), tls(&old), tls(&old));
         let check = async |connects: &Arc<ClientConfig>, to: &HostTls, expected: bool| {
-            for accepts in [&to.members, &to.clients] {
+            for accepts in [&to.cluster_port, &to.client_port] {
                 // Twice, because a second connection could resume the session of the first.
                 for _ in 0..2 {
                     assert_eq!(meet(connects, accepts).await.is_ok(), expected);
                 }
             }
         };
-        check(&thief.connects, &one, true).await;
+        check(&thief.client_config, &one, true).await;
         one.trust(&old, &[&new], Path::new("/nonexistent")).unwrap();
         other.trust(&new, &[&old], Path::new("/nonexistent")).unwrap();
-        check(&one.connects, &other, true).await;
-        check(&other.connects, &one, true).await;
-        check(&thief.connects, &one, true).await;
+        check(&one.client_config, &other, true).await;
+        check(&other.client_config, &one, true).await;
+        check(&thief.client_config, &one, true).await;
         for host in [&one, &other] {
             host.trust(&new, &[], Path::new("/nonexistent")).unwrap();
         }
-        check(&one.connects, &other, true).await;
-        check(&other.connects, &one, true).await;
-        check(&thief.connects, &one, false).await;
-        check(&one.connects, &thief, false).await;
+        check(&one.client_config, &other, true).await;
+        check(&other.client_config, &one, true).await;
+        check(&thief.client_config, &one, false).await;
+        check(&one.client_config, &thief, false).await;
     }
 
     #[tokio::test]
@@ -459,27 +464,27 @@ mod tests {
         let (ours, thief) = (Authority::generate().unwrap(), Authority::generate().unwrap());
         // The certificate of the authority is public. The thief sends it beside a certificate of its own.
         let copied = Authority::from_pem(ours.certificate_pem(), thief.key_pem()).unwrap();
-        let nobody = connects_to(ours.fingerprint()).unwrap();
-        assert!(meet(&nobody, &tls(&copied).clients).await.is_err());
+        let nobody = pinned_client_config(ours.fingerprint()).unwrap();
+        assert!(meet(&nobody, &tls(&copied).client_port).await.is_err());
     }
 
     #[test]
     fn a_certificate_stays_until_its_names_or_its_authority_change() {
         let directory = tempfile::tempdir().unwrap();
         let (file, host) = (
-            directory.path().join(OWN),
+            directory.path().join(HOST_KEY_FILE),
             "00000000-0000-4000-8000-000000000001".parse().unwrap(),
         );
-        let shown = |authority: &Authority, name: &str| {
-            certificate_of(authority, host, &[name.to_owned()], Some(&file))
+        let active = |authority: &Authority, name: &str| {
+            load_or_issue_certificate(authority, host, &[name.to_owned()], Some(&file))
                 .unwrap()
                 .cert
                 .remove(0)
         };
         let [one, other] = [(); 2].map(|()| Authority::generate().unwrap());
-        let first = shown(&one, "h1");
-        assert_eq!(shown(&one, "h1"), first);
-        let renamed = shown(&one, "h2");
-        assert!(renamed != first && shown(&other, "h2") != renamed);
+        let first = active(&one, "h1");
+        assert_eq!(active(&one, "h1"), first);
+        let renamed = active(&one, "h2");
+        assert!(renamed != first && active(&other, "h2") != renamed);
     }
 }

@@ -3,7 +3,7 @@
 /// QEMU listens; we are its client.
 pub const QMP_SOCKET: &str = "qmp.sock";
 /// The second monitor of a QEMU whose disks can have replicas.
-pub const COPIES_SOCKET: &str = "copies.sock";
+pub const REPLICATION_SOCKET: &str = "copies.sock";
 /// QEMU offers the content of its disks here while it is compared with that of a replica.
 pub const CONTENT_SOCKET: &str = "content.sock";
 /// We listen; QEMU is the client.

@@ -14,9 +14,9 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_guard::client::{CallError, Client, EnsureError, Events, ensure_running};
+use plasmavmc_guard::client::{CallError, Client, EnsureError, GuardEvents, ensure_running};
 use plasmavmc_guard::wire::socket;
-use plasmavmc_guard::wire::{ExitReason, Held, Key, Lease, Phase, Refusal, SpawnOrder};
+use plasmavmc_guard::wire::{ChildInfo, ChildKey, ChildPhase, ExitReason, GuardRefusal, Lease, SpawnRequest};
 use plasmavmc_types::Epoch;
 use rustix::io::Errno;
 use rustix::process::{Signal, pidfd_send_signal};
@@ -25,11 +25,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// The kernel notifies the guard and us of a process's end at the same time; the guard may be a moment behind.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// For a whole call: a command that fails, the start of a guard, and the retry.
-const PATIENCE: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same for starting a process, which the guard itself gives up after 10 s.
-const SPAWN_PATIENCE: Duration = Duration::from_secs(30);
+const SPAWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum GuardClientError {
@@ -39,7 +39,7 @@ pub enum GuardClientError {
     Call(#[from] CallError),
     /// The command may have been carried out: list the guard's processes to find out.
     #[error("the result of the request is unknown: the guard is unreachable")]
-    Unknown(#[source] Box<GuardClientError>),
+    OutcomeUnknown(#[source] Box<GuardClientError>),
     #[error("the guard did not respond within {} s; the request might still complete", after.as_secs_f32())]
     TimedOut { after: Duration },
     #[error("cannot monitor process {pid}")]
@@ -52,7 +52,7 @@ pub enum GuardClientError {
 
 impl GuardClientError {
     /// The guard's refusal, if it refused.
-    pub fn refusal(&self) -> Option<&Refusal> {
+    pub fn refusal(&self) -> Option<&GuardRefusal> {
         match self {
             Self::Call(CallError::Refused(refusal)) => Some(refusal),
             _ => None,
@@ -60,11 +60,11 @@ impl GuardClientError {
     }
 
     /// Whether a process of this attempt may exist although the command to start it failed with this error.
-    pub(crate) fn may_have_started(&self, key: Key) -> bool {
+    pub(crate) fn may_have_started(&self, key: ChildKey) -> bool {
         match self {
-            Self::Call(CallError::Refused(Refusal::Busy(held))) => held.key == key,
+            Self::Call(CallError::Refused(GuardRefusal::Busy(process))) => process.key == key,
             Self::NoGuard(_) | Self::Call(CallError::Refused(_) | CallError::NotSent(_)) => false,
-            Self::Call(_) | Self::Unknown(_) | Self::TimedOut { .. } | Self::Watch { .. } => true,
+            Self::Call(_) | Self::OutcomeUnknown(_) | Self::TimedOut { .. } | Self::Watch { .. } => true,
         }
     }
 }
@@ -98,7 +98,7 @@ impl GuardClient {
         if self.is_gone() {
             return Ok(None);
         }
-        let status = self.again(async |client| client.status().await).await?;
+        let status = self.call_with_retry(async |client| client.status().await).await?;
         Ok(Some(status.pid))
     }
 
@@ -112,7 +112,7 @@ impl GuardClient {
         Ok(client)
     }
 
-    async fn again<T, F>(&self, call: impl Fn(Client) -> F) -> Result<T, GuardClientError>
+    async fn call_with_retry<T, F>(&self, call: impl Fn(Client) -> F) -> Result<T, GuardClientError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -130,54 +130,62 @@ impl GuardClient {
             (Err(error @ GuardClientError::Call(CallError::Refused(_))), _) | (Err(error), CallError::NotSent(_)) => {
                 Err(error)
             }
-            (Err(error), _) => Err(GuardClientError::Unknown(Box::new(error))),
+            (Err(error), _) => Err(GuardClientError::OutcomeUnknown(Box::new(error))),
         }
     }
 
     /// Like `again`, with a timeout for the whole call.
-    async fn in_time<T, F>(&self, patience: Duration, call: impl Fn(Client) -> F) -> Result<T, GuardClientError>
+    async fn call_with_timeout<T, F>(
+        &self,
+        timeout: Duration,
+        call: impl Fn(Client) -> F,
+    ) -> Result<T, GuardClientError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        tokio::time::timeout(patience, self.again(call))
+        tokio::time::timeout(timeout, self.call_with_retry(call))
             .await
-            .unwrap_or(Err(GuardClientError::TimedOut { after: patience }))
+            .unwrap_or(Err(GuardClientError::TimedOut { after: timeout }))
     }
 
-    pub async fn spawn(&self, order: &SpawnOrder, descriptors: &[BorrowedFd<'_>]) -> Result<Held, GuardClientError> {
-        self.in_time(SPAWN_PATIENCE, |client| async move {
+    pub async fn spawn(
+        &self,
+        order: &SpawnRequest,
+        descriptors: &[BorrowedFd<'_>],
+    ) -> Result<ChildInfo, GuardClientError> {
+        self.call_with_timeout(SPAWN_TIMEOUT, |client| async move {
             client.spawn(order.clone(), descriptors).await
         })
         .await
     }
 
-    pub async fn list(&self) -> Result<Vec<Held>, GuardClientError> {
-        self.in_time(PATIENCE, |client| async move { client.list().await })
+    pub async fn list(&self) -> Result<Vec<ChildInfo>, GuardClientError> {
+        self.call_with_timeout(CALL_TIMEOUT, |client| async move { client.list().await })
             .await
     }
 
     /// Sends SIGKILL. It is no error if the process is already gone.
-    pub async fn kill(&self, key: Key) -> Result<(), GuardClientError> {
+    pub async fn kill(&self, key: ChildKey) -> Result<(), GuardClientError> {
         match self
-            .in_time(PATIENCE, |client| async move { client.kill(key).await })
+            .call_with_timeout(CALL_TIMEOUT, |client| async move { client.kill(key).await })
             .await
         {
             Ok(_) => Ok(()),
-            Err(error) if matches!(error.refusal(), Some(Refusal::Unknown { .. })) => Ok(()),
+            Err(error) if matches!(error.refusal(), Some(GuardRefusal::Unknown { .. })) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Resumes a process that the guard stopped, if the guard finds that the lease is of this epoch and has not
     /// expired.
-    pub async fn thaw(&self, key: Key, epoch: Epoch) -> Result<(), GuardClientError> {
-        let thawed = self.in_time(PATIENCE, |client| async move { client.thaw(key, epoch).await });
+    pub async fn thaw(&self, key: ChildKey, epoch: Epoch) -> Result<(), GuardClientError> {
+        let thawed = self.call_with_timeout(CALL_TIMEOUT, |client| async move { client.thaw(key, epoch).await });
         thawed.await.map(drop)
     }
 
     /// Puts a running process under the host's lease, or releases it from the lease.
-    pub async fn set_lease(&self, key: Key, lease: Option<&Lease>, number: u64) -> Result<(), GuardClientError> {
-        let set = self.in_time(PATIENCE, |client| async move {
+    pub async fn set_lease(&self, key: ChildKey, lease: Option<&Lease>, number: u64) -> Result<(), GuardClientError> {
+        let set = self.call_with_timeout(CALL_TIMEOUT, |client| async move {
             client.set_lease(key, lease.cloned(), number).await
         });
         set.await.map(drop)
@@ -185,51 +193,54 @@ impl GuardClient {
 
     /// Opens a separate connection to the guard, which is started if none runs. The guard reports on it what it does by
     /// itself. If the connection breaks, the guard has died.
-    pub async fn follow(&self) -> Result<(Client, Events), GuardClientError> {
+    pub async fn subscribe(&self) -> Result<(Client, GuardEvents), GuardClientError> {
         let client = ensure_running(&self.directory, &self.program).await?;
         let events = client.subscribe().await?;
         Ok((client, events))
     }
 
-    /// Returns a [`Lifeline`], which reports when the process ends.
-    pub async fn watch(&self, held: &Held) -> Result<Lifeline, GuardClientError> {
-        let key = held.key;
+    /// Returns a [`ProcessHandle`], which reports when the process ends.
+    pub async fn watch(&self, process: &ChildInfo) -> Result<ProcessHandle, GuardClientError> {
+        let key = process.key;
         let pidfd = self
-            .in_time(PATIENCE, |client| async move { client.pidfd(key).await })
+            .call_with_timeout(CALL_TIMEOUT, |client| async move { client.pidfd(key).await })
             .await?;
-        Lifeline::new(pidfd).map_err(|source| GuardClientError::Watch { pid: held.pid, source })
+        ProcessHandle::new(pidfd).map_err(|source| GuardClientError::Watch {
+            pid: process.pid,
+            source,
+        })
     }
 
     /// Makes the guard forget a process that has ended.
-    pub async fn forget(&self, key: Key) -> Result<(), GuardClientError> {
+    pub async fn forget(&self, key: ChildKey) -> Result<(), GuardClientError> {
         match self
-            .in_time(PATIENCE, |client| async move { client.collect(key).await })
+            .call_with_timeout(CALL_TIMEOUT, |client| async move { client.collect(key).await })
             .await
         {
-            Err(error) if !matches!(error.refusal(), Some(Refusal::Unknown { .. })) => Err(error),
+            Err(error) if !matches!(error.refusal(), Some(GuardRefusal::Unknown { .. })) => Err(error),
             _ => Ok(()),
         }
     }
 
     /// Returns how an ended process ended, and makes the guard forget it. `Unknown` if the guard does not report it in
     /// time.
-    pub async fn collect(&self, key: Key, within: Duration) -> ExitReason {
-        let deadline = Instant::now() + within;
+    pub async fn collect(&self, key: ChildKey, timeout: Duration) -> ExitReason {
+        let deadline = Instant::now() + timeout;
         let unknown = ExitReason::Unknown { kill_ordered: false };
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self
-                .in_time(left, |client| async move { client.collect(key).await })
+                .call_with_timeout(left, |client| async move { client.collect(key).await })
                 .await
             {
-                Ok(Held {
-                    phase: Phase::Exited(exit),
+                Ok(ChildInfo {
+                    phase: ChildPhase::Exited(exit),
                     ..
                 }) => return exit.reason,
                 Ok(_) => return unknown,
-                Err(error) if matches!(error.refusal(), Some(Refusal::Unknown { .. })) => return unknown,
+                Err(error) if matches!(error.refusal(), Some(GuardRefusal::Unknown { .. })) => return unknown,
                 Err(_) if Instant::now() >= deadline => return unknown,
-                Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -237,9 +248,9 @@ impl GuardClient {
 
 /// Reports when a process ends, whichever process is its parent.
 #[derive(Debug)]
-pub struct Lifeline(pipe::Receiver);
+pub struct ProcessHandle(pipe::Receiver);
 
-impl Lifeline {
+impl ProcessHandle {
     pub fn new(pidfd: OwnedFd) -> std::io::Result<Self> {
         // Any tokio type works here that only polls the descriptor for readiness.
         Ok(Self(pipe::Receiver::from_owned_fd_unchecked(pidfd)?))
@@ -273,7 +284,7 @@ impl Lifeline {
     }
 
     /// Returns when the process has ended. Safe to drop while it waits.
-    pub async fn ended(&self) {
+    pub async fn wait_for_exit(&self) {
         // This fails only when the runtime shuts down, and then no task waits any more.
         if self.0.readable().await.is_err() {
             std::future::pending::<()>().await;

@@ -11,25 +11,25 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-const QUEUED_STARTS: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
-struct Start {
+struct QueuedSpawn {
     command: Command,
     runtime: Handle,
-    answer: oneshot::Sender<io::Result<Child>>,
+    reply: oneshot::Sender<io::Result<Child>>,
 }
 
-static STARTS: LazyLock<io::Result<mpsc::Sender<Start>>> = LazyLock::new(|| {
-    let (starts, mut queue) = mpsc::channel::<Start>(QUEUED_STARTS);
+static SPAWN_QUEUE: LazyLock<io::Result<mpsc::Sender<QueuedSpawn>>> = LazyLock::new(|| {
+    let (starts, mut queue) = mpsc::channel::<QueuedSpawn>(QUEUE_CAPACITY);
     std::thread::Builder::new().name("launcher".to_owned()).spawn(move || {
         while let Some(mut start) = queue.blocking_recv() {
-            if !start.answer.is_closed() {
+            if !start.reply.is_closed() {
                 let _entered = start.runtime.enter();
                 let child = start.command.spawn();
                 // It holds the child's ends of pipes and sockets.
                 drop(start.command);
                 // If the caller has gone, the child is dropped as the caller would have dropped it.
-                let _ = start.answer.send(child);
+                let _ = start.reply.send(child);
             }
         }
     })?;
@@ -44,14 +44,14 @@ pub trait Launch {
 
 impl Launch for Command {
     async fn launch(&mut self) -> io::Result<Child> {
-        let starts = STARTS
+        let starts = SPAWN_QUEUE
             .as_ref()
             .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
-        let (answer, child) = oneshot::channel();
-        let start = Start {
+        let (reply, child) = oneshot::channel();
+        let start = QueuedSpawn {
             command: std::mem::replace(self, Command::new("")),
             runtime: Handle::current(),
-            answer,
+            reply,
         };
         let ended = || io::Error::other("the process launcher thread has exited");
         starts.send(start).await.map_err(|_| ended())?;

@@ -5,7 +5,7 @@
 //!   merge   QEMU commits a layer into the one below, and drops it --> the one below gets its name
 //! ```
 //! After every step, the files alone give all that the guest has written, so QEMU or the host may die at any time. If
-//! only the server dies, QEMU and the files may differ by one step. [`Chain::settle`] sees that, and comes before
+//! only the server dies, QEMU and the files may differ by one step. [`LayerChain::recover`] sees that, and comes before
 //! everything else. The caller sees to it that nobody else changes or opens the files meanwhile.
 //!
 //! Must never: let QEMU write to a file that has a layer with data above it.
@@ -19,22 +19,22 @@ use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::argv::{Layer, disk_node, layer_node, layer_nodes, layer_prefix, merged_into};
+use crate::argv::{VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options};
 use crate::images::layers::{LAYER, MAX_LAYERS, OVERLAY};
 use crate::images::{ImageError, QemuImg, layers as files};
 use crate::qmp::{Qmp, QmpError};
-use crate::refused::Refused;
-use crate::replicas::graph::Graph;
+use crate::refused::PreflightError;
+use crate::replicas::graph::BlockGraph;
 
 /// Every command here may have to wait for a disk.
-const COMMAND: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a merge asks whether it may go on.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A merge that has not advanced for so long has failed.
-const STALLED: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A qcow2 image that was ever written is longer: it has three clusters, and one for each 4 TiB of its table.
-fn empty_bytes(size_mb: u64) -> u64 {
+fn empty_image_bytes(size_mb: u64) -> u64 {
     (3 + size_mb.div_ceil(4 << 20).max(1)) * 64 * 1024
 }
 
@@ -45,25 +45,25 @@ pub enum LayerError {
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] PreflightError),
     #[error("cannot read or modify the disk files")]
     Io(#[from] io::Error),
     #[error("disk {0} was opened by an older version, or its files have changed since: restart or migrate the VM once")]
-    Differs(ShortName),
+    ChainMismatch(ShortName),
     #[error("disk {0} has too many layers: try again after deleted snapshots have been merged")]
-    TooLong(ShortName),
+    TooManyLayers(ShortName),
     #[error("failed to merge two layers of disk {disk}: {problem}")]
-    NotMerged { disk: ShortName, problem: String },
+    MergeFailed { disk: ShortName, problem: String },
 }
 
 /// Does work that may hang with a pool on a thread of its own.
-pub async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub async fn blocking_io<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
 }
 
 /// One disk, and the monitor of the program that has it open.
 #[derive(Debug, Clone)]
-pub struct Chain {
+pub struct LayerChain {
     pub qmp: Qmp,
     pub disk: Disk,
     pub volume: PathBuf,
@@ -71,11 +71,11 @@ pub struct Chain {
 
 /// A disk whose files are sealed already. QEMU still has to switch to the new one.
 #[derive(Debug)]
-pub struct Prepared(Value);
+pub struct PreparedSeal(Value);
 
-impl Chain {
-    async fn ask(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
-        self.qmp.execute_raw(command, arguments, COMMAND).await
+impl LayerChain {
+    async fn execute(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
+        self.qmp.execute_raw(command, arguments, COMMAND_TIMEOUT).await
     }
 
     async fn with_files<T: Send + 'static>(
@@ -83,71 +83,76 @@ impl Chain {
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let volume = self.volume.clone();
-        on_disk(move || work(&volume)).await
+        blocking_io(move || work(&volume)).await
     }
 
-    fn node(&self, layer: &Layer) -> String {
+    fn node(&self, layer: &VolumeLayer) -> String {
         layer_node(&self.disk.name, layer.inode)
     }
 
     /// Makes the files and QEMU agree after an interrupted change, and returns the layers.
-    pub async fn settle(&self) -> Result<Vec<Layer>, LayerError> {
-        end_merge(&self.qmp, &self.disk.name).await?;
+    pub async fn recover(&self) -> Result<Vec<VolumeLayer>, LayerError> {
+        cancel_merge(&self.qmp, &self.disk.name).await?;
         let (graph, prefix) = (graph(&self.qmp).await?, layer_prefix(&self.disk.name));
         let newest = graph.child(&disk_node(&self.disk.name), "file");
         let open = std::iter::successors(newest, |node| graph.child(node, "backing"));
         let open: Vec<&str> = open.take_while(|node| node.starts_with(&prefix)).collect();
-        let mut layers = self.with_files(files::read).await?;
-        let is_open = |layer: &Layer| open.contains(&self.node(layer).as_str());
+        let mut layers = self.with_files(files::read_chain).await?;
+        let is_open = |layer: &VolumeLayer| open.contains(&self.node(layer).as_str());
         // The overlay of a seal that QEMU has not switched to, or a layer that it has merged into the next one.
         let extra = layers.windows(2).find(|pair| !is_open(&pair[0]) && is_open(&pair[1]));
         if let Some([extra, below]) = extra.filter(|_| layers.len() == open.len() + 1) {
             let (extra, below) = (extra.path.clone(), below.path.clone());
-            let empty_bytes = empty_bytes(self.disk.size_mb);
-            let put_right = move |volume: &Path| {
+            let empty_bytes = empty_image_bytes(self.disk.size_mb);
+            let repair = move |volume: &Path| {
                 if extra != volume || extra.metadata()?.len() <= empty_bytes {
                     files::rename(&below, &extra)?;
                 }
-                files::read(volume)
+                files::read_chain(volume)
             };
-            layers = self.with_files(put_right).await?;
+            layers = self.with_files(repair).await?;
         }
         if !layers.iter().map(|layer| self.node(layer)).eq(open) {
-            return Err(LayerError::Differs(self.disk.name.clone()));
+            return Err(LayerError::ChainMismatch(self.disk.name.clone()));
         }
         self.with_files(files::remove_unused).await?;
         Ok(layers)
     }
 
-    /// Does the slow part of a seal. If [`switch`] does not follow, [`Self::settle`] undoes it.
-    pub async fn prepare(&self, qemu_img: &QemuImg, tag: &str) -> Result<Prepared, LayerError> {
-        let layers = self.settle().await?;
+    /// Does the slow part of a seal. If [`commit_seals`] does not follow, [`Self::recover`] undoes it.
+    pub async fn prepare_seal(&self, qemu_img: &QemuImg, tag: &str) -> Result<PreparedSeal, LayerError> {
+        let layers = self.recover().await?;
         let Some(written) = layers.first().filter(|_| layers.len() < MAX_LAYERS) else {
-            return Err(LayerError::TooLong(self.disk.name.clone()));
+            return Err(LayerError::TooManyLayers(self.disk.name.clone()));
         };
         let overlay = create_overlay(qemu_img, &self.volume, tag).await?;
         for node in layer_nodes(&self.disk, &overlay)? {
-            self.ask("blockdev-add", node).await?;
+            self.execute("blockdev-add", node).await?;
         }
         let nodes = json!({ "node": self.node(written), "overlay": self.node(&overlay) });
-        put_on_top(&self.volume, tag).await?;
-        Ok(Prepared(json!({ "type": "blockdev-snapshot", "data": nodes })))
+        install_overlay(&self.volume, tag).await?;
+        Ok(PreparedSeal(json!({ "type": "blockdev-snapshot", "data": nodes })))
     }
 
-    /// Merges the sealed layer above `layers[index]` into it. Gives up as soon as `must_end` says so, which does no harm:
+    /// Merges the sealed layer above `layers[index]` into it. Gives up as soon as `should_cancel` says so, which does no harm:
     /// the layer above still covers what has changed below. Returns whether it is done.
-    pub async fn merge(&self, layers: &[Layer], index: usize, must_end: impl Fn() -> bool) -> Result<bool, LayerError> {
+    pub async fn merge(
+        &self,
+        layers: &[VolumeLayer],
+        index: usize,
+        should_cancel: impl Fn() -> bool,
+    ) -> Result<bool, LayerError> {
         let (Some(written), Some([_, upper, lower])) = (layers.first(), layers.get(index.wrapping_sub(2)..=index))
         else {
-            return Err(LayerError::Differs(self.disk.name.clone()));
+            return Err(LayerError::ChainMismatch(self.disk.name.clone()));
         };
         let graph = graph(&self.qmp).await?;
-        let options = merged_into(&self.disk, lower, graph.child(&self.node(lower), "backing"))?;
-        self.ask("blockdev-reopen", json!({ "options": [options] })).await?;
+        let options = merge_target_options(&self.disk, lower, graph.child(&self.node(lower), "backing"))?;
+        self.execute("blockdev-reopen", json!({ "options": [options] })).await?;
         // QEMU commits only below a node that nobody uses, and does not look through the nodes above our layers.
         let id = merge_id(&self.disk.name);
         let root = json!({ "driver": "blkdebug", "node-name": id, "image": self.node(written) });
-        self.ask("blockdev-add", root).await?;
+        self.execute("blockdev-add", root).await?;
         let commit = json!({
             "job-id": id,
             "device": id,
@@ -158,49 +163,52 @@ impl Chain {
             "auto-dismiss": false,
         });
         let merged = async {
-            self.ask("block-commit", commit).await?;
-            await_merge(&self.qmp, &self.disk.name, must_end).await
+            self.execute("block-commit", commit).await?;
+            await_merge(&self.qmp, &self.disk.name, should_cancel).await
         };
         let merged = merged.await;
-        let left = self.settle().await?;
+        let left = self.recover().await?;
         merged.map(|()| left.len() < layers.len())
     }
 }
 
 /// Lets the guest write to the new files of all these disks, from one moment on.
-pub async fn switch(qmp: &Qmp, prepared: Vec<Prepared>) -> Result<(), QmpError> {
+pub async fn commit_seals(qmp: &Qmp, prepared: Vec<PreparedSeal>) -> Result<(), QmpError> {
     let actions: Vec<Value> = prepared.into_iter().map(|prepared| prepared.0).collect();
-    let switched = qmp.execute_raw("transaction", json!({ "actions": actions }), COMMAND);
+    let switched = qmp.execute_raw("transaction", json!({ "actions": actions }), COMMAND_TIMEOUT);
     switched.await.map(drop)
 }
 
 /// Seals a volume that nobody has open.
-pub async fn seal_closed(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, tag: &str) -> Result<(), LayerError> {
+pub async fn seal_offline(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, tag: &str) -> Result<(), LayerError> {
     let path = volume.to_owned();
-    if on_disk(move || files::read(&path)).await?.len() >= MAX_LAYERS {
-        return Err(LayerError::TooLong(disk.clone()));
+    if blocking_io(move || files::read_chain(&path)).await?.len() >= MAX_LAYERS {
+        return Err(LayerError::TooManyLayers(disk.clone()));
     }
     let unused = crate::images::check_unused(volume).await;
-    unused.map_err(|reason| Refused::new(format!("disk {disk}"), reason))?;
+    unused.map_err(|reason| PreflightError::new(format!("disk {disk}"), reason))?;
     create_overlay(qemu_img, volume, tag).await?;
-    Ok(put_on_top(volume, tag).await?)
+    Ok(install_overlay(volume, tag).await?)
 }
 
-async fn create_overlay(qemu_img: &QemuImg, volume: &Path, tag: &str) -> Result<Layer, LayerError> {
-    let (path, written) = (files::beside(volume, OVERLAY, tag), volume.to_owned());
-    let size_bytes = on_disk(move || crate::images::size_for_people(&written)).await?;
-    let sealed = files::beside(volume, LAYER, tag);
+async fn create_overlay(qemu_img: &QemuImg, volume: &Path, tag: &str) -> Result<VolumeLayer, LayerError> {
+    let (path, written) = (files::sibling_path(volume, OVERLAY, tag), volume.to_owned());
+    let size_bytes = blocking_io(move || crate::images::display_size(&written)).await?;
+    let sealed = files::sibling_path(volume, LAYER, tag);
     qemu_img.create_overlay(&path, &sealed, size_bytes).await?;
     let inode = tokio::fs::metadata(&path).await?.ino();
-    Ok(Layer { path, inode })
+    Ok(VolumeLayer { path, inode })
 }
 
-async fn put_on_top(volume: &Path, tag: &str) -> io::Result<()> {
-    let (sealed, overlay) = (files::beside(volume, LAYER, tag), files::beside(volume, OVERLAY, tag));
+async fn install_overlay(volume: &Path, tag: &str) -> io::Result<()> {
+    let (sealed, overlay) = (
+        files::sibling_path(volume, LAYER, tag),
+        files::sibling_path(volume, OVERLAY, tag),
+    );
     let volume = volume.to_owned();
-    on_disk(move || {
+    blocking_io(move || {
         std::fs::hard_link(&volume, &sealed)?;
-        files::sync_beside(&sealed)?;
+        files::sync_parent(&sealed)?;
         files::rename(&overlay, &volume)
     })
     .await
@@ -210,45 +218,49 @@ fn merge_id(disk: &ShortName) -> String {
     format!("{}-merge", layer_prefix(disk))
 }
 
-async fn graph(qmp: &Qmp) -> Result<Graph, QmpError> {
-    let answer = qmp.execute_raw("x-debug-query-block-graph", json!({}), COMMAND);
-    Ok(Graph::read(&answer.await?))
+async fn graph(qmp: &Qmp) -> Result<BlockGraph, QmpError> {
+    let answer = qmp.execute_raw("x-debug-query-block-graph", json!({}), COMMAND_TIMEOUT);
+    Ok(BlockGraph::read(&answer.await?))
 }
 
 /// Waits for the end of the merge of a disk, if it has one.
-async fn await_merge(qmp: &Qmp, disk: &ShortName, must_end: impl Fn() -> bool) -> Result<(), LayerError> {
+async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bool) -> Result<(), LayerError> {
     let (id, mut events) = (merge_id(disk), qmp.events());
-    let (mut advanced, mut seen, mut is_cancelled) = (Instant::now(), Value::Null, false);
-    let failed = |problem: &str| LayerError::NotMerged {
+    let (mut advanced, mut progress, mut is_cancelled) = (Instant::now(), Value::Null, false);
+    let failed = |problem: &str| LayerError::MergeFailed {
         disk: disk.clone(),
         problem: problem.to_owned(),
     };
     loop {
-        let jobs = qmp.execute_raw("query-jobs", json!({}), COMMAND).await?;
+        let jobs = qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
         let Some(job) = jobs.as_array().into_iter().flatten().find(|job| job["id"] == id) else {
             return Ok(());
         };
         // QEMU refuses both if the job has moved on, or somebody else has done the same.
         if job["status"] == "concluded" {
-            let _ = qmp.execute_raw("job-dismiss", json!({ "id": id }), COMMAND).await;
-            let error = job["error"].as_str().filter(|_| !is_cancelled && !must_end());
+            let _ = qmp
+                .execute_raw("job-dismiss", json!({ "id": id }), COMMAND_TIMEOUT)
+                .await;
+            let error = job["error"].as_str().filter(|_| !is_cancelled && !should_cancel());
             return error.map_or(Ok(()), |error| Err(failed(error)));
         }
-        if !is_cancelled && must_end() {
-            let _ = qmp.execute_raw("job-cancel", json!({ "id": id }), COMMAND).await;
+        if !is_cancelled && should_cancel() {
+            let _ = qmp
+                .execute_raw("job-cancel", json!({ "id": id }), COMMAND_TIMEOUT)
+                .await;
             is_cancelled = true;
         }
-        if job["current-progress"] != seen {
-            (advanced, seen) = (Instant::now(), job["current-progress"].clone());
-        } else if advanced.elapsed() > STALLED {
+        if job["current-progress"] != progress {
+            (advanced, progress) = (Instant::now(), job["current-progress"].clone());
+        } else if advanced.elapsed() > STALL_TIMEOUT {
             return Err(failed("the storage is not responding"));
         }
-        let _ = timeout(LOOK, events.next()).await;
+        let _ = timeout(POLL_INTERVAL, events.next()).await;
     }
 }
 
 /// Ends the merge of a disk, and closes the layers that nobody uses.
-pub(crate) async fn end_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), LayerError> {
+pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), LayerError> {
     await_merge(qmp, disk, || true).await?;
     let prefix = layer_prefix(disk);
     // Each round frees the nodes below.
@@ -257,7 +269,7 @@ pub(crate) async fn end_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), LayerEr
         let Some(unused) = graph.roots().find(|node| node.starts_with(&prefix)) else {
             break;
         };
-        qmp.execute_raw("blockdev-del", json!({ "node-name": unused }), COMMAND)
+        qmp.execute_raw("blockdev-del", json!({ "node-name": unused }), COMMAND_TIMEOUT)
             .await?;
     }
     Ok(())

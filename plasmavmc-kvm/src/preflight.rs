@@ -7,10 +7,10 @@ use std::path::Path;
 
 use plasmavmc_types::{Firmware, NicNetwork, VmSpec};
 
-use crate::argv::{HostFacts, Medium, Placed, PlacedImage};
+use crate::argv::{ImageMedium, QemuCapabilities, ResolvedImage, VmResources};
 use crate::images::{QemuImg, check_readable};
 use crate::qemu::Qemu;
-use crate::refused::{Reason, Refused};
+use crate::refused::{PreflightError, PreflightReason};
 
 const KIB_PER_MIB: u64 = 1024;
 
@@ -24,7 +24,7 @@ pub struct HostFiles<'a> {
 
 impl HostFiles<'static> {
     /// The files of the host that this program runs on.
-    pub fn own() -> Self {
+    pub fn local() -> Self {
         Self {
             meminfo: Path::new("/proc/meminfo"),
             class_net: Path::new("/sys/class/net"),
@@ -34,40 +34,40 @@ impl HostFiles<'static> {
 
 /// The programs that a VM needs.
 #[derive(Debug, Clone, Copy)]
-pub struct Programs<'a> {
+pub struct QemuPrograms<'a> {
     pub qemu: &'a Qemu,
     pub qemu_img: &'a QemuImg,
 }
 
-/// Checks whether this VM can start on this host. Returns the paths of its images, for [`Placed::images`].
+/// Checks whether this VM can start on this host. Returns the paths of its images, for [`VmResources::images`].
 pub async fn check(
     spec: &VmSpec,
-    programs: Programs<'_>,
-    host: &HostFacts,
+    programs: QemuPrograms<'_>,
+    host: &QemuCapabilities,
     files: HostFiles<'_>,
-    placed: &Placed,
-) -> Result<Vec<PlacedImage>, Vec<Refused>> {
+    resources: &VmResources,
+) -> Result<Vec<ResolvedImage>, Vec<PreflightError>> {
     let mut refusals = Vec::new();
     refusals.extend(programs.qemu.check_machine(&spec.machine).await.err());
     refusals.extend(check_memory(spec, files.meminfo));
     refusals.extend(check_bridges(spec, files.class_net));
     refusals.extend(check_boot_files(spec, host).await);
-    let (images, refused) = check_images(spec, programs.qemu_img, placed).await;
+    let (images, refused) = check_images(spec, programs.qemu_img, resources).await;
     refusals.extend(refused);
     if refusals.is_empty() { Ok(images) } else { Err(refusals) }
 }
 
 /// If the host's memory size cannot be read, no VM is refused because of it.
-fn check_memory(spec: &VmSpec, meminfo: &Path) -> Option<Refused> {
+fn check_memory(spec: &VmSpec, meminfo: &Path) -> Option<PreflightError> {
     let text = std::fs::read_to_string(meminfo).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let host_kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    let (wanted_mb, host_mb) = (spec.memory_mb, host_kib / KIB_PER_MIB);
-    let reason = Reason::MemoryExceedsHost { wanted_mb, host_mb };
-    (wanted_mb > host_mb).then(|| Refused::new("memory_mb", reason))
+    let (requested_mb, host_mb) = (spec.memory_mb, host_kib / KIB_PER_MIB);
+    let reason = PreflightReason::MemoryExceedsHost { requested_mb, host_mb };
+    (requested_mb > host_mb).then(|| PreflightError::new("memory_mb", reason))
 }
 
-fn check_bridges(spec: &VmSpec, class_net: &Path) -> Vec<Refused> {
+fn check_bridges(spec: &VmSpec, class_net: &Path) -> Vec<PreflightError> {
     let check = |(index, nic): (usize, &plasmavmc_types::Nic)| {
         let NicNetwork::Bridge(bridge) = &nic.network else {
             return None;
@@ -75,18 +75,18 @@ fn check_bridges(spec: &VmSpec, class_net: &Path) -> Vec<Refused> {
         let interface = class_net.join(bridge.as_str());
         let bridge = bridge.to_string();
         let reason = if !interface.exists() {
-            Reason::NoBridge { bridge }
+            PreflightReason::NoBridge { bridge }
         } else if !interface.join("bridge").exists() {
-            Reason::NotABridge { interface: bridge }
+            PreflightReason::NotABridge { interface: bridge }
         } else {
             return None;
         };
-        Some(Refused::new(format!("nics[{index}].network"), reason))
+        Some(PreflightError::new(format!("nics[{index}].network"), reason))
     };
     spec.nics.iter().enumerate().filter_map(check).collect()
 }
 
-async fn check_boot_files(spec: &VmSpec, host: &HostFacts) -> Vec<Refused> {
+async fn check_boot_files(spec: &VmSpec, host: &QemuCapabilities) -> Vec<PreflightError> {
     let mut files: Vec<(&str, &Path)> = Vec::new();
     let mut refusals = Vec::new();
     if let Some(boot) = &spec.direct_boot {
@@ -100,36 +100,46 @@ async fn check_boot_files(spec: &VmSpec, host: &HostFacts) -> Vec<Refused> {
     if let Firmware::Uefi { secure_boot } = spec.firmware {
         match host.uefi.for_boot(secure_boot) {
             Some(firmware) => files.push(("firmware", &firmware.code)),
-            None => refusals.push(Refused::new("firmware", Reason::NoFirmware { secure_boot })),
+            None => refusals.push(PreflightError::new(
+                "firmware",
+                PreflightReason::NoFirmware { secure_boot },
+            )),
         }
     }
     for (field, path) in files {
         let reason = match check_readable(path).await {
-            Ok(Medium::File) => continue,
-            Ok(Medium::BlockDevice) => Reason::NotAFile { path: path.to_owned() },
+            Ok(ImageMedium::File) => continue,
+            Ok(ImageMedium::BlockDevice) => PreflightReason::NotAFile { path: path.to_owned() },
             Err(reason) => reason,
         };
-        refusals.push(Refused::new(field, reason));
+        refusals.push(PreflightError::new(field, reason));
     }
     refusals
 }
 
-async fn check_images(spec: &VmSpec, qemu_img: &QemuImg, placed: &Placed) -> (Vec<PlacedImage>, Vec<Refused>) {
+async fn check_images(
+    spec: &VmSpec,
+    qemu_img: &QemuImg,
+    resources: &VmResources,
+) -> (Vec<ResolvedImage>, Vec<PreflightError>) {
     let (mut images, mut refusals) = (Vec::new(), Vec::new());
     for (index, disk) in spec.disks.iter().enumerate() {
-        match qemu_img.check_disk(&format!("disks[{index}]"), disk, placed).await {
+        match qemu_img.check_disk(&format!("disks[{index}]"), disk, resources).await {
             Ok(found) => images.extend(found),
             Err(refused) => refusals.push(refused),
         }
     }
     for (index, cdrom) in spec.cdroms.iter().enumerate() {
-        match qemu_img.check_cdrom(&format!("cdroms[{index}]"), cdrom, placed).await {
+        match qemu_img
+            .check_cdrom(&format!("cdroms[{index}]"), cdrom, resources)
+            .await
+        {
             Ok(found) => images.extend(found),
             Err(refused) => refusals.push(refused),
         }
     }
     // Two disks may have the same backing image.
-    images.sort_by(|a: &PlacedImage, b| a.location.cmp(&b.location));
+    images.sort_by(|a: &ResolvedImage, b| a.location.cmp(&b.location));
     images.dedup();
     (images, refusals)
 }
@@ -180,7 +190,7 @@ mod tests {
         });
         let spec = VmSpec::new(fields).unwrap();
         let (qemu, qemu_img) = (Qemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
-        let host = HostFacts {
+        let host = QemuCapabilities {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
             cpu_model: None,
@@ -190,11 +200,11 @@ mod tests {
             meminfo: &path("meminfo"),
             class_net: &path("net"),
         };
-        let programs = Programs {
+        let programs = QemuPrograms {
             qemu: &qemu,
             qemu_img: &qemu_img,
         };
-        let refusals = check(&spec, programs, &host, files, &Placed::default())
+        let refusals = check(&spec, programs, &host, files, &VmResources::default())
             .await
             .unwrap_err();
         let fields: Vec<&str> = refusals.iter().map(|refused| refused.field.as_str()).collect();
@@ -210,7 +220,7 @@ mod tests {
         ];
         assert_eq!(fields, expected, "{refusals:?}");
         assert!(refusals[1].to_string().contains("2049 MB, but the host has 2048 MB"));
-        assert!(matches!(refusals[2].reason, Reason::NotABridge { .. }));
+        assert!(matches!(refusals[2].reason, PreflightReason::NotABridge { .. }));
         assert!(refusals[3].remedy().contains("ip link add br9"));
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), before);
     }
@@ -219,17 +229,17 @@ mod tests {
     async fn a_vm_that_needs_nothing_special_starts_on_this_host() {
         let spec = VmSpec::new(VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64)).unwrap();
         let (qemu, qemu_img) = (Qemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
-        let host = HostFacts {
+        let host = QemuCapabilities {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
             cpu_model: None,
             uefi: UefiFirmwares::installed(),
         };
-        let programs = Programs {
+        let programs = QemuPrograms {
             qemu: &qemu,
             qemu_img: &qemu_img,
         };
-        let images = check(&spec, programs, &host, HostFiles::own(), &Placed::default()).await;
+        let images = check(&spec, programs, &host, HostFiles::local(), &VmResources::default()).await;
         assert_eq!(images, Ok(Vec::new()));
     }
 }

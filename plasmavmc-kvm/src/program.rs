@@ -17,20 +17,20 @@ use crate::launcher::Launch;
 
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 /// Enough of an error message to understand it.
-const MAX_COMPLAINT_BYTES: u64 = 16 << 10;
+const MAX_STDERR_BYTES: u64 = 16 << 10;
 
 /// The resources that one run may use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
-    pub deadline: Duration,
+pub(crate) struct ProcessLimits {
+    pub timeout: Duration,
     pub cpu_s: u64,
     pub memory_bytes: u64,
 }
 
-impl Limits {
+impl ProcessLimits {
     /// For programs that read a few blocks at most.
     pub const QUICK: Self = Self {
-        deadline: Duration::from_secs(10),
+        timeout: Duration::from_secs(10),
         cpu_s: 8,
         memory_bytes: 1 << 30,
     };
@@ -42,20 +42,20 @@ pub(crate) enum ProgramError {
     Missing { program: PathBuf },
     #[error("cannot run {}", program.display())]
     Start { program: PathBuf, source: io::Error },
-    #[error("{} timed out after {} ms", program.display(), deadline.as_millis())]
-    Deadline { program: PathBuf, deadline: Duration },
+    #[error("{} timed out after {} ms", program.display(), timeout.as_millis())]
+    TimedOut { program: PathBuf, timeout: Duration },
     #[error("{} printed more than {MAX_OUTPUT_BYTES} bytes", program.display())]
     OutputTooLong { program: PathBuf },
     /// The program exited with an error.
-    #[error("{complaint}")]
-    Failed { complaint: String },
+    #[error("{message}")]
+    Failed { message: String },
 }
 
 /// Runs a program and returns what it wrote to its standard output.
 pub(crate) async fn run(
     program: &Path,
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
-    limits: Limits,
+    limits: ProcessLimits,
 ) -> Result<Vec<u8>, ProgramError> {
     let start_error = |source: io::Error| {
         let program = program.to_owned();
@@ -75,28 +75,30 @@ pub(crate) async fn run(
         .launch()
         .await
         .map_err(start_error)?;
-    limit(&child, limits).map_err(start_error)?;
+    apply_limits(&child, limits).map_err(start_error)?;
     // When the deadline passes, dropping the child kills it, and the runtime reaps it.
-    match tokio::time::timeout(limits.deadline, finish(&mut child)).await {
-        Err(_) => Err(ProgramError::Deadline {
+    match tokio::time::timeout(limits.timeout, collect_output(&mut child)).await {
+        Err(_) => Err(ProgramError::TimedOut {
             program: program.to_owned(),
-            deadline: limits.deadline,
+            timeout: limits.timeout,
         }),
         Ok(Err(source)) => Err(start_error(source)),
-        Ok(Ok(Finished { output, .. })) if exceeds(&output, MAX_OUTPUT_BYTES) => Err(ProgramError::OutputTooLong {
-            program: program.to_owned(),
-        }),
-        Ok(Ok(Finished {
+        Ok(Ok(ProgramOutput { output, .. })) if exceeds(&output, MAX_OUTPUT_BYTES) => {
+            Err(ProgramError::OutputTooLong {
+                program: program.to_owned(),
+            })
+        }
+        Ok(Ok(ProgramOutput {
             output, success: true, ..
         })) => Ok(output),
-        Ok(Ok(Finished { complaint, .. })) => Err(ProgramError::Failed {
-            complaint: String::from_utf8_lossy(&complaint).trim().to_owned(),
+        Ok(Ok(ProgramOutput { message, .. })) => Err(ProgramError::Failed {
+            message: String::from_utf8_lossy(&message).trim().to_owned(),
         }),
     }
 }
 
 /// The limits take effect a moment after the program started, which is early enough for limits of this size.
-fn limit(child: &Child, limits: Limits) -> io::Result<()> {
+fn apply_limits(child: &Child, limits: ProcessLimits) -> io::Result<()> {
     let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) else {
         return Ok(());
     };
@@ -110,25 +112,25 @@ fn limit(child: &Child, limits: Limits) -> io::Result<()> {
     Ok(())
 }
 
-struct Finished {
+struct ProgramOutput {
     output: Vec<u8>,
-    complaint: Vec<u8>,
+    message: Vec<u8>,
     success: bool,
 }
 
-async fn finish(child: &mut Child) -> io::Result<Finished> {
+async fn collect_output(child: &mut Child) -> io::Result<ProgramOutput> {
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (output, complaint) = tokio::try_join!(
+    let (output, message) = tokio::try_join!(
         read_at_most(stdout, MAX_OUTPUT_BYTES),
-        read_at_most(stderr, MAX_COMPLAINT_BYTES)
+        read_at_most(stderr, MAX_STDERR_BYTES)
     )?;
     if exceeds(&output, MAX_OUTPUT_BYTES) {
         child.start_kill()?;
     }
     let success = child.wait().await?.success();
-    Ok(Finished {
+    Ok(ProgramOutput {
         output,
-        complaint,
+        message,
         success,
     })
 }
@@ -150,32 +152,32 @@ fn exceeds(bytes: &[u8], limit_bytes: u64) -> bool {
 mod tests {
     use super::*;
 
-    async fn shell(script: &str, limits: Limits) -> Result<Vec<u8>, ProgramError> {
+    async fn shell(script: &str, limits: ProcessLimits) -> Result<Vec<u8>, ProgramError> {
         run(Path::new("/bin/sh"), ["-c", script], limits).await
     }
 
     #[tokio::test]
     async fn what_it_says_and_why_it_failed_are_told_apart() {
-        assert_eq!(shell("echo a; echo b >&2", Limits::QUICK).await.unwrap(), b"a\n");
-        let failed = shell("echo a; echo b >&2; exit 3", Limits::QUICK).await;
-        assert!(matches!(failed, Err(ProgramError::Failed { complaint }) if complaint == "b"));
-        let missing = run(Path::new("/nonexistent/qemu-img"), ["info"], Limits::QUICK).await;
+        assert_eq!(shell("echo a; echo b >&2", ProcessLimits::QUICK).await.unwrap(), b"a\n");
+        let failed = shell("echo a; echo b >&2; exit 3", ProcessLimits::QUICK).await;
+        assert!(matches!(failed, Err(ProgramError::Failed { message }) if message == "b"));
+        let missing = run(Path::new("/nonexistent/qemu-img"), ["info"], ProcessLimits::QUICK).await;
         assert!(matches!(missing, Err(ProgramError::Missing { .. })));
     }
 
     #[tokio::test]
     async fn a_program_that_runs_or_talks_for_too_long_is_ended() {
-        let deadline = Duration::from_millis(200);
+        let timeout = Duration::from_millis(200);
         let slow = shell(
             "sleep 60",
-            Limits {
-                deadline,
-                ..Limits::QUICK
+            ProcessLimits {
+                timeout,
+                ..ProcessLimits::QUICK
             },
         )
         .await;
-        assert!(matches!(slow, Err(ProgramError::Deadline { .. })));
-        let talkative = shell("exec yes", Limits::QUICK).await;
+        assert!(matches!(slow, Err(ProgramError::TimedOut { .. })));
+        let talkative = shell("exec yes", ProcessLimits::QUICK).await;
         assert!(matches!(talkative, Err(ProgramError::OutputTooLong { .. })));
     }
 }

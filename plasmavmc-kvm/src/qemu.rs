@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use plasmavmc_types::{MachineFamily, MachineType};
 use tokio::sync::OnceCell;
 
-use crate::program::{Limits, ProgramError, run};
-use crate::refused::{Reason, Refused};
+use crate::program::{ProcessLimits, ProgramError, run};
+use crate::refused::{PreflightError, PreflightReason};
 
 pub use crate::version::QemuVersion;
 
@@ -25,34 +25,37 @@ pub struct Qemu {
 
 impl Qemu {
     /// Uses the QEMU at this path, or else the installed one.
-    pub async fn find(program: Option<&Path>) -> Result<Self, Refused> {
+    pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let candidates: Vec<PathBuf> = match program {
             Some(program) => vec![program.to_owned()],
             None => PROGRAMS.iter().map(PathBuf::from).collect(),
         };
         for program in &candidates {
             // The absolute path, because the process that starts it later may have another `PATH`, or none.
-            let program = &on_path(program);
-            match run(program, ["--version"], Limits::QUICK).await {
-                Ok(output) => return Self::checked(program.clone(), &output),
+            let program = &resolve_program(program);
+            match run(program, ["--version"], ProcessLimits::QUICK).await {
+                Ok(output) => return Self::from_version_output(program.clone(), &output),
                 Err(ProgramError::Missing { .. }) => {}
-                Err(error) => return Err(failed(program, error.to_string())),
+                Err(error) => return Err(program_failed(program, error.to_string())),
             }
         }
         let program = candidates
             .first()
             .map(|program| program.display().to_string())
             .unwrap_or_default();
-        Err(Refused::new("qemu", Reason::ProgramMissing { program }))
+        Err(PreflightError::new("qemu", PreflightReason::ProgramMissing { program }))
     }
 
-    fn checked(program: PathBuf, output: &[u8]) -> Result<Self, Refused> {
+    fn from_version_output(program: PathBuf, output: &[u8]) -> Result<Self, PreflightError> {
         let text = String::from_utf8_lossy(output);
-        let Some(version) = QemuVersion::read(&text) else {
-            return Err(failed(&program, "did not report its version".to_owned()));
+        let Some(version) = QemuVersion::parse(&text) else {
+            return Err(program_failed(&program, "did not report its version".to_owned()));
         };
-        if version < QemuVersion::OLDEST {
-            return Err(Refused::new("qemu", Reason::QemuTooOld { found: version }));
+        if version < QemuVersion::MIN_SUPPORTED {
+            return Err(PreflightError::new(
+                "qemu",
+                PreflightReason::QemuTooOld { found: version },
+            ));
         }
         let machines = OnceCell::new();
         Ok(Self {
@@ -71,19 +74,22 @@ impl Qemu {
     }
 
     /// Refuses a machine type that this QEMU does not have. QEMU is queried only once.
-    pub async fn check_machine(&self, machine: &MachineType) -> Result<(), Refused> {
+    pub async fn check_machine(&self, machine: &MachineType) -> Result<(), PreflightError> {
         let known = self.machines.get_or_try_init(|| self.read_machines()).await?;
         if known.iter().any(|name| name == machine.as_str()) {
             return Ok(());
         }
-        let newest = newest_of(known, machine.family());
+        let newest = newest_machine_type(known, machine.family());
         let machine = machine.clone();
-        Err(Refused::new("machine", Reason::UnknownMachine { machine, newest }))
+        Err(PreflightError::new(
+            "machine",
+            PreflightReason::UnknownMachine { machine, newest },
+        ))
     }
 
-    async fn read_machines(&self) -> Result<Vec<String>, Refused> {
-        let output = run(&self.program, ["-machine", "help"], Limits::QUICK).await;
-        let output = output.map_err(|error| failed(&self.program, error.to_string()))?;
+    async fn read_machines(&self) -> Result<Vec<String>, PreflightError> {
+        let output = run(&self.program, ["-machine", "help"], ProcessLimits::QUICK).await;
+        let output = output.map_err(|error| program_failed(&self.program, error.to_string()))?;
         let text = String::from_utf8_lossy(&output);
         let names = text.lines().skip(1).filter_map(|line| line.split_whitespace().next());
         Ok(names.map(str::to_owned).collect())
@@ -91,7 +97,7 @@ impl Qemu {
 }
 
 /// Resolves a program name without a directory through `PATH`. Returns it unchanged if it is not found.
-fn on_path(program: &Path) -> PathBuf {
+fn resolve_program(program: &Path) -> PathBuf {
     if program.components().count() > 1 {
         return std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
     }
@@ -100,7 +106,7 @@ fn on_path(program: &Path) -> PathBuf {
     found.find(|path| path.is_file()).unwrap_or_else(|| program.to_owned())
 }
 
-fn newest_of(known: &[String], family: MachineFamily) -> Option<String> {
+fn newest_machine_type(known: &[String], family: MachineFamily) -> Option<String> {
     let prefix = match family {
         MachineFamily::Q35 => "pc-q35-",
         MachineFamily::Pc => "pc-i440fx-",
@@ -113,9 +119,9 @@ fn newest_of(known: &[String], family: MachineFamily) -> Option<String> {
     newest.max_by_key(|name| version_of(name)).cloned()
 }
 
-fn failed(program: &Path, problem: String) -> Refused {
+fn program_failed(program: &Path, problem: String) -> PreflightError {
     let program = program.display().to_string();
-    Refused::new("qemu", Reason::ProgramFailed { program, problem })
+    PreflightError::new("qemu", PreflightReason::ProgramFailed { program, problem })
 }
 
 #[cfg(test)]
@@ -133,9 +139,9 @@ mod tests {
             ("QEMU emulator version 8.2.0-rc1 (v8.2.0-rc1)", (8, 2, 0)),
         ];
         for (text, (major, minor, micro)) in table {
-            assert_eq!(QemuVersion::read(text), Some(QemuVersion::new(major, minor, micro)));
+            assert_eq!(QemuVersion::parse(text), Some(QemuVersion::new(major, minor, micro)));
         }
-        assert_eq!(QemuVersion::read("qemu: command not found"), None);
+        assert_eq!(QemuVersion::parse("qemu: command not found"), None);
         assert!(QemuVersion::new(10, 0, 0) > QemuVersion::new(9, 2, 0));
     }
 
@@ -158,7 +164,10 @@ mod tests {
         check("true", "did not report its version").await;
         check("echo broken >&2; exit 1", "broken").await;
         let missing = Qemu::find(Some(&directory.path().join("none"))).await.unwrap_err();
-        assert!(matches!(missing.reason, Reason::ProgramMissing { .. }), "{missing}");
+        assert!(
+            matches!(missing.reason, PreflightReason::ProgramMissing { .. }),
+            "{missing}"
+        );
     }
 
     #[tokio::test]

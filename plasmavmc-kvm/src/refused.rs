@@ -13,18 +13,18 @@ use crate::version::QemuVersion;
 
 /// What was refused, why, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct Refused {
+pub struct PreflightError {
     /// As the caller wrote it: `disks[1].location`. For a program of the host: `qemu`, `qemu-img`.
     pub field: String,
-    pub reason: Reason,
+    pub reason: PreflightReason,
 }
 
 /// The reason. Its text continues a sentence that begins with the field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Reason {
+pub enum PreflightReason {
     #[error("is not installed: {program} was not found")]
     ProgramMissing { program: String },
-    #[error("is version {found}, which is older than {}", QemuVersion::OLDEST)]
+    #[error("is version {found}, which is older than {}", QemuVersion::MIN_SUPPORTED)]
     QemuTooOld { found: QemuVersion },
     #[error("does not work: {program} {problem}")]
     ProgramFailed { program: String, problem: String },
@@ -33,8 +33,8 @@ pub enum Reason {
         machine: MachineType,
         newest: Option<String>,
     },
-    #[error("is {wanted_mb} MB, but the host has {host_mb} MB in total")]
-    MemoryExceedsHost { wanted_mb: u64, host_mb: u64 },
+    #[error("is {requested_mb} MB, but the host has {host_mb} MB in total")]
+    MemoryExceedsHost { requested_mb: u64, host_mb: u64 },
     #[error("refers to bridge {bridge}, which does not exist on this host")]
     NoBridge { bridge: String },
     #[error("refers to {interface}, which is not a bridge")]
@@ -53,9 +53,9 @@ pub enum Reason {
     #[error("is {}, which is in the reserved directory {}", path.display(), directory.display())]
     Reserved { path: PathBuf, directory: PathBuf },
     #[error("is {}, which resolves to {} through a symbolic link", path.display(), real.display())]
-    Link { path: PathBuf, real: PathBuf },
+    Symlink { path: PathBuf, real: PathBuf },
     #[error("is {}, which is write-protected, most likely because other disks are clones of it", path.display())]
-    Protected { path: PathBuf },
+    WriteProtected { path: PathBuf },
     #[error("is {}, which cannot be opened: {problem}", path.display())]
     NotReadable { path: PathBuf, problem: String },
     #[error("is {}, which cannot be written: {problem}", path.display())]
@@ -72,59 +72,59 @@ pub enum Reason {
     },
     #[error("is {}, which is damaged: {problem}", path.display())]
     Corrupt { path: PathBuf, problem: String },
-    #[error("is {} MB, but {} has {} MB", wanted_bytes >> 20, path.display(), found_bytes.div_ceil(1 << 20))]
-    SizeDiffers {
+    #[error("is {} MB, but {} has {} MB", requested_bytes >> 20, path.display(), found_bytes.div_ceil(1 << 20))]
+    SizeMismatch {
         path: PathBuf,
-        wanted_bytes: u64,
+        requested_bytes: u64,
         found_bytes: u64,
     },
     #[error(
         "is {} MB, but {} has {} MB, and an image cannot shrink",
-        wanted_bytes >> 20,
+        requested_bytes >> 20,
         path.display(),
         found_bytes.div_ceil(1 << 20)
     )]
     WouldShrink {
         path: PathBuf,
-        wanted_bytes: u64,
+        requested_bytes: u64,
         found_bytes: u64,
     },
-    #[error("is {}, which has the backing file {found:?}, but the configuration specifies {}", path.display(), named_or_none(named))]
-    BackingDiffers {
+    #[error("is {}, which has the backing file {found:?}, but the configuration specifies {}", path.display(), named_or_none(specified))]
+    BackingMismatch {
         path: PathBuf,
         found: String,
-        named: Option<PathBuf>,
+        specified: Option<PathBuf>,
     },
-    #[error("is {}, which has no backing file, but the configuration specifies {}", path.display(), named.display())]
-    BackingUnused { path: PathBuf, named: PathBuf },
+    #[error("is {}, which has no backing file, but the configuration specifies {}", path.display(), specified.display())]
+    BackingUnused { path: PathBuf, specified: PathBuf },
     #[error("is {}, which uses an external data file", path.display())]
     ExternalData { path: PathBuf },
     #[error("is {}, which is in use by another process", path.display())]
     InUse { path: PathBuf },
     #[error("is {}, which {writer} writes to: a base image must never change", path.display())]
-    Written { path: PathBuf, writer: String },
+    BackingInUse { path: PathBuf, writer: String },
     #[error(
         "is {}, which has {} MB free, but {} MB are required",
-        directory.display(), free_bytes >> 20, wanted_bytes.div_ceil(1 << 20)
+        directory.display(), free_bytes >> 20, requested_bytes.div_ceil(1 << 20)
     )]
     NoSpace {
         directory: PathBuf,
         free_bytes: u64,
-        wanted_bytes: u64,
+        requested_bytes: u64,
     },
     #[error("is none or directsync, which the file system of {} does not support", path.display())]
     NoDirectIo { path: PathBuf },
 
     #[error("is {location}, whose path on this host is unknown")]
-    NotPlaced { location: DiskLocation },
-    #[error("has {wanted} queues, but {given} tap descriptors were created")]
-    TapsDiffer { wanted: u16, given: usize },
+    Unresolved { location: DiskLocation },
+    #[error("has {expected} queues, but {given} tap descriptors were created")]
+    TapCountMismatch { expected: u16, given: usize },
     #[error("is {text:?}, which {problem}")]
     UnsafeText { text: String, problem: &'static str },
-    #[error("does not fit: machine type {machine} supports at most {room}")]
-    NoSlot { machine: MachineType, room: u8 },
+    #[error("does not fit: machine type {machine} supports at most {capacity}")]
+    NoSlot { machine: MachineType, capacity: u8 },
     #[error("is a bus that does not support replicas")]
-    NoCopies,
+    BusNotReplicable,
     #[error("cannot be plugged into a running VM: {problem}")]
     NotHotPluggable { problem: &'static str },
 }
@@ -149,8 +149,8 @@ fn named_or_none(named: &Option<PathBuf>) -> String {
     }
 }
 
-impl Refused {
-    pub fn new(field: impl Into<String>, reason: Reason) -> Self {
+impl PreflightError {
+    pub fn new(field: impl Into<String>, reason: PreflightReason) -> Self {
         Self {
             field: field.into(),
             reason,
@@ -163,37 +163,39 @@ impl Refused {
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for PreflightError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}. {}", self.field, self.reason, self.remedy())
     }
 }
 
-impl Reason {
+impl PreflightReason {
     fn remedy(&self) -> String {
         match self {
-            Reason::ProgramMissing { program } if program.ends_with("qemu-img") => "Install qemu-utils.".to_owned(),
-            Reason::ProgramMissing { program } if program == "swtpm" => "Install swtpm.".to_owned(),
-            Reason::ProgramMissing { .. } => "Install qemu-system-x86, or specify its path.".to_owned(),
-            Reason::QemuTooOld { .. } => format!("Install QEMU {} or newer.", QemuVersion::OLDEST),
-            Reason::ProgramFailed { program, .. } => format!("Run {program} manually to see its output."),
-            Reason::UnknownMachine {
+            PreflightReason::ProgramMissing { program } if program.ends_with("qemu-img") => {
+                "Install qemu-utils.".to_owned()
+            }
+            PreflightReason::ProgramMissing { program } if program == "swtpm" => "Install swtpm.".to_owned(),
+            PreflightReason::ProgramMissing { .. } => "Install qemu-system-x86, or specify its path.".to_owned(),
+            PreflightReason::QemuTooOld { .. } => format!("Install QEMU {} or newer.", QemuVersion::MIN_SUPPORTED),
+            PreflightReason::ProgramFailed { program, .. } => format!("Run {program} manually to see its output."),
+            PreflightReason::UnknownMachine {
                 newest: Some(newest), ..
             } => {
                 format!("Use {newest} or older, or an alias: q35, pc.")
             }
-            Reason::UnknownMachine { newest: None, .. } => "Use q35 or pc.".to_owned(),
-            Reason::MemoryExceedsHost { host_mb, .. } => {
+            PreflightReason::UnknownMachine { newest: None, .. } => "Use q35 or pc.".to_owned(),
+            PreflightReason::MemoryExceedsHost { host_mb, .. } => {
                 format!("Specify less than {host_mb} MB, or use a host with more memory.")
             }
-            Reason::NoBridge { bridge } => {
+            PreflightReason::NoBridge { bridge } => {
                 format!("Create it (ip link add {bridge} type bridge), or specify another bridge.")
             }
-            Reason::NotABridge { .. } => "Specify a bridge.".to_owned(),
-            Reason::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),
-            Reason::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
-            Reason::Missing { .. } => "Create it, or correct the path.".to_owned(),
-            Reason::NotAllowed { allowed, .. } => {
+            PreflightReason::NotABridge { .. } => "Specify a bridge.".to_owned(),
+            PreflightReason::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),
+            PreflightReason::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
+            PreflightReason::Missing { .. } => "Create it, or correct the path.".to_owned(),
+            PreflightReason::NotAllowed { allowed, .. } => {
                 let directories: Vec<_> = allowed.iter().map(|path| path.to_string_lossy()).collect();
                 let put = match directories.as_slice() {
                     [] => String::new(),
@@ -202,40 +204,42 @@ impl Reason {
                 let add = if put.is_empty() { "Add" } else { put.as_str() };
                 format!("{add} its directory to allow under [files] in the configuration of this host.")
             }
-            Reason::Reserved { .. } => {
+            PreflightReason::Reserved { .. } => {
                 "Specify a volume by its pool, or copy the file to another directory.".to_owned()
             }
-            Reason::Link { .. } => "Specify the resolved path.".to_owned(),
-            Reason::Protected { path } => format!(
+            PreflightReason::Symlink { .. } => "Specify the resolved path.".to_owned(),
+            PreflightReason::WriteProtected { path } => format!(
                 "Use a clone of it (from=), or open it read-only. If no disk is a clone of it any more: chmod u+w {}",
                 path.display()
             ),
-            Reason::NotAFile { .. } => "Specify an image file or a block device.".to_owned(),
-            Reason::NotReadable { .. } => "Correct its owner and permissions.".to_owned(),
-            Reason::ReadOnly { .. } => "Make it writable, or open it read-only.".to_owned(),
-            Reason::Exists { .. } => "Choose another name, or delete it first.".to_owned(),
-            Reason::StorageHangs { .. } => "Check that the storage is reachable, and try again.".to_owned(),
-            Reason::WrongFormat { .. } => "Specify the actual format, or convert the image.".to_owned(),
-            Reason::Corrupt { .. } => "Restore it from a backup; run `qemu-img check` for details.".to_owned(),
-            Reason::SizeDiffers { .. } => "Specify the actual size, or resize the image first.".to_owned(),
-            Reason::WouldShrink { .. } => "Specify at least the current size.".to_owned(),
-            Reason::BackingDiffers { .. } => {
+            PreflightReason::NotAFile { .. } => "Specify an image file or a block device.".to_owned(),
+            PreflightReason::NotReadable { .. } => "Correct its owner and permissions.".to_owned(),
+            PreflightReason::ReadOnly { .. } => "Make it writable, or open it read-only.".to_owned(),
+            PreflightReason::Exists { .. } => "Choose another name, or delete it first.".to_owned(),
+            PreflightReason::StorageHangs { .. } => "Check that the storage is reachable, and try again.".to_owned(),
+            PreflightReason::WrongFormat { .. } => "Specify the actual format, or convert the image.".to_owned(),
+            PreflightReason::Corrupt { .. } => "Restore it from a backup; run `qemu-img check` for details.".to_owned(),
+            PreflightReason::SizeMismatch { .. } => "Specify the actual size, or resize the image first.".to_owned(),
+            PreflightReason::WouldShrink { .. } => "Specify at least the current size.".to_owned(),
+            PreflightReason::BackingMismatch { .. } => {
                 "If the disk is a clone of that image, specify the image as backing; otherwise \
                  convert the disk."
                     .to_owned()
             }
-            Reason::BackingUnused { .. } => "Omit backing, or recreate the image as a clone.".to_owned(),
-            Reason::ExternalData { .. } => "Convert it to a self-contained image.".to_owned(),
-            Reason::InUse { .. } => "Stop that process; a force-stopped VM releases the file immediately.".to_owned(),
-            Reason::Written { .. } => "Stop the writer, copy the file, and clone the copy.".to_owned(),
-            Reason::NoSpace { .. } => "Free some space there, or use another directory.".to_owned(),
-            Reason::NoDirectIo { .. } => "Use cache writeback.".to_owned(),
-            Reason::NotPlaced { .. } => "Check that the pool is available on this host.".to_owned(),
-            Reason::TapsDiffer { .. } => "Create one descriptor for each queue.".to_owned(),
-            Reason::UnsafeText { .. } => "Rename it.".to_owned(),
-            Reason::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
-            Reason::NoCopies => "Use virtio_blk.".to_owned(),
-            Reason::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
+            PreflightReason::BackingUnused { .. } => "Omit backing, or recreate the image as a clone.".to_owned(),
+            PreflightReason::ExternalData { .. } => "Convert it to a self-contained image.".to_owned(),
+            PreflightReason::InUse { .. } => {
+                "Stop that process; a force-stopped VM releases the file immediately.".to_owned()
+            }
+            PreflightReason::BackingInUse { .. } => "Stop the writer, copy the file, and clone the copy.".to_owned(),
+            PreflightReason::NoSpace { .. } => "Free some space there, or use another directory.".to_owned(),
+            PreflightReason::NoDirectIo { .. } => "Use cache writeback.".to_owned(),
+            PreflightReason::Unresolved { .. } => "Check that the pool is available on this host.".to_owned(),
+            PreflightReason::TapCountMismatch { .. } => "Create one descriptor for each queue.".to_owned(),
+            PreflightReason::UnsafeText { .. } => "Rename it.".to_owned(),
+            PreflightReason::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
+            PreflightReason::BusNotReplicable => "Use virtio_blk.".to_owned(),
+            PreflightReason::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
         }
     }
 }

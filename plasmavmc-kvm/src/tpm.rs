@@ -13,8 +13,8 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 use crate::launcher::Launch;
-use crate::program::{Limits, ProgramError, run};
-use crate::refused::{Reason, Refused};
+use crate::program::{ProcessLimits, ProgramError, run};
+use crate::refused::{PreflightError, PreflightReason};
 
 const PROGRAM: &str = "swtpm";
 /// Newer versions shut the TPM down when its QEMU has gone, unless they get this flag. That writes its state.
@@ -29,17 +29,17 @@ pub struct Tpm {
 
 impl Tpm {
     /// Starts a TPM with its state in this directory, which has to exist. An empty one becomes a new TPM.
-    pub async fn start(state: &Path) -> Result<Self, Refused> {
+    pub async fn start(state: &Path) -> Result<Self, PreflightError> {
         let features = run(
             Path::new(PROGRAM),
             ["socket", "--tpm2", "--print-capabilities"],
-            Limits::QUICK,
+            ProcessLimits::QUICK,
         )
         .await;
-        let features = features.map_err(|error| refuse(&error))?;
+        let features = features.map_err(|error| preflight_error(&error))?;
         let failed = |source| {
             let program = PROGRAM.into();
-            refuse(&ProgramError::Start { program, source })
+            preflight_error(&ProgramError::Start { program, source })
         };
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
         let mut command = Command::new(PROGRAM);
@@ -66,7 +66,7 @@ impl Tpm {
     }
 
     /// Lets it run for as long as the QEMU that has inherited its socket.
-    pub fn leave_to_qemu(mut self) {
+    pub fn detach(mut self) {
         self.process = None;
     }
 }
@@ -86,14 +86,14 @@ impl Drop for Tpm {
     }
 }
 
-fn refuse(error: &ProgramError) -> Refused {
+fn preflight_error(error: &ProgramError) -> PreflightError {
     let program = PROGRAM.to_owned();
     let reason = match error {
-        ProgramError::Missing { .. } => Reason::ProgramMissing { program },
-        error => Reason::ProgramFailed {
+        ProgramError::Missing { .. } => PreflightReason::ProgramMissing { program },
+        error => PreflightReason::ProgramFailed {
             program,
             problem: error.to_string(),
         },
     };
-    Refused::new("tpm", reason)
+    PreflightError::new("tpm", reason)
 }

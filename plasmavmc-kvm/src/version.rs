@@ -14,14 +14,14 @@ pub struct QemuVersion {
 
 impl QemuVersion {
     /// The oldest supported version: the one in Debian 12.
-    pub const OLDEST: Self = Self::new(7, 2, 0);
+    pub const MIN_SUPPORTED: Self = Self::new(7, 2, 0);
 
     pub const fn new(major: u32, minor: u32, micro: u32) -> Self {
         Self { major, minor, micro }
     }
 
     /// Parses the output of `--version`.
-    pub(crate) fn read(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let after = text.split_once(" version ")?.1;
         let number: String = after.chars().take_while(|c| c.is_ascii_digit() || *c == '.').collect();
         let mut parts = number.split('.').map(str::parse);

@@ -12,7 +12,7 @@ pub enum NetError {
         "{program} is required for VM networking but was not found: install the Debian package \
          {package}"
     )]
-    Missing {
+    ProgramMissing {
         program: &'static str,
         package: &'static str,
     },
@@ -22,17 +22,17 @@ pub enum NetError {
     )]
     NotPermitted { what: String, capability: &'static str },
     /// The program reported an error. It may have done a part of its work.
-    #[error("{program} failed: {complaint}")]
-    Failed { program: &'static str, complaint: String },
+    #[error("{program} failed: {message}")]
+    Failed { program: &'static str, message: String },
     #[error("{program} timed out after {} s", deadline.as_secs())]
-    Late { program: &'static str, deadline: Duration },
+    TimedOut { program: &'static str, deadline: Duration },
     #[error(
         "the MAC address {mac} is in use on this host, by another VM or by a QEMU process that is \
          still exiting"
     )]
     AddressInUse { mac: MacAddress },
     #[error("unexpected output from {program}: its version may be too old or too new")]
-    Unreadable {
+    InvalidOutput {
         program: &'static str,
         #[source]
         source: serde_json::Error,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 /// What is lost, by the hook that loses it, with the conditions under which packets have to pass.
-const LOST: [(&str, &str, &[&str]); 2] = [
+const REQUIRED_TRAFFIC: [(&str, &str, &[&str]); 2] = [
     (
         "input",
         "DNS and DHCP requests",
@@ -24,8 +24,8 @@ const LOST: [(&str, &str, &[&str]); 2] = [
 /// Reads the output of `nft --json list ruleset`.
 pub fn warnings(ruleset: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (hook, what, conditions) in LOST {
-        for chain in dropping(ruleset, hook, "\"pn") {
+    for (hook, what, conditions) in REQUIRED_TRAFFIC {
+        for chain in dropping_chains(ruleset, hook, "\"pn") {
             warnings.push(warning(
                 &chain,
                 &format!("{what} of VMs in private networks"),
@@ -41,7 +41,7 @@ pub fn bridge_warnings(ruleset: &Value, bridges: &BTreeSet<String>) -> Vec<Strin
     let mut warnings = Vec::new();
     for bridge in bridges {
         let condition = format!("iifname \"{bridge}\" oifname \"{bridge}\"");
-        for chain in dropping(ruleset, "forward", &format!("\"{bridge}\"")) {
+        for chain in dropping_chains(ruleset, "forward", &format!("\"{bridge}\"")) {
             let lost = format!("packets of VMs on {bridge}");
             warnings.push(warning(&chain, &lost, &[condition.as_str()]));
         }
@@ -50,7 +50,7 @@ pub fn bridge_warnings(ruleset: &Value, bridges: &BTreeSet<String>) -> Vec<Strin
 }
 
 /// The chains at this hook that drop packets by default. A table that names the interface is taken to let them pass.
-fn dropping(ruleset: &Value, hook: &str, interface: &str) -> Vec<String> {
+fn dropping_chains(ruleset: &Value, hook: &str, interface: &str) -> Vec<String> {
     let entries = ruleset["nftables"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_same_table = |one: &Value, other: &Value| one["family"] == other["family"] && one["table"] == other["table"];
     let lets_pass = |chain: &Value| {
@@ -62,11 +62,11 @@ fn dropping(ruleset: &Value, hook: &str, interface: &str) -> Vec<String> {
         chain["policy"] == "drop" && chain["hook"] == hook && is_ipv4 && !lets_pass(chain)
     };
     let chains = entries.iter().map(|entry| &entry["chain"]).filter(drops);
-    let places = chains.map(|chain| {
+    let names = chains.map(|chain| {
         let text = |field: &str| chain[field].as_str().unwrap_or_default();
         format!("{} {} {}", text("family"), text("table"), text("name"))
     });
-    places.collect()
+    names.collect()
 }
 
 fn warning(chain: &str, lost: &str, conditions: &[&str]) -> String {

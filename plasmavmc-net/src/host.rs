@@ -7,27 +7,30 @@ use plasmavmc_types::ShortName;
 use serde_json::Value;
 use tokio::fs;
 
-use crate::links::{Seen, bridge_batch, connect, forwards};
+use crate::links::{ObservedLinks, bridge_batch, connect, read_fdb};
 use crate::program::{BRIDGE, IP, NFT};
 use crate::routing::Routing;
 use crate::rules::rules;
-use crate::{Applied, NetError, Wanted, firewall, names};
+use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall};
 
 /// Contains 1 if firewalls see packets that only pass a bridge. Docker turns this on.
 const BRIDGES_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// The network of this host, as far as it is ours. Everything happens in the network namespace of the calling thread.
 #[derive(Debug)]
-pub struct Host {
-    state: PathBuf,
-    is_first: bool,
+pub struct HostNetwork {
+    state_dir: PathBuf,
+    is_first_apply: bool,
 }
 
-impl Host {
-    /// `state` is an absolute path of a directory for the files of this crate. dnsmasq has to be able to read it after
+impl HostNetwork {
+    /// `state_dir` is an absolute path of a directory for the files of this crate. dnsmasq has to be able to read it after
     /// it has given up its rights.
-    pub fn new(state: PathBuf) -> Self {
-        Self { state, is_first: true }
+    pub fn new(state_dir: PathBuf) -> Self {
+        Self {
+            state_dir,
+            is_first_apply: true,
+        }
     }
 
     /// Makes links, rules and name servers match. Call it before a VM gets its taps, after one has ended, and once a
@@ -36,89 +39,94 @@ impl Host {
     ///
     /// Links that are as they should be stay as they are, also if an earlier server made them. The host forwards
     /// the packets of guests while a network needs a way out.
-    pub async fn apply(&mut self, wanted: &Wanted) -> Result<Applied, NetError> {
+    pub async fn apply(&mut self, desired: &DesiredNetworks) -> Result<NetworkReport, NetError> {
         // After an error nobody knows what was done, so the next call counts as the first one again.
-        let is_first = std::mem::replace(&mut self.is_first, true);
-        let applied = self.change(wanted, is_first).await?;
-        self.is_first = false;
+        let is_first = std::mem::replace(&mut self.is_first_apply, true);
+        let applied = self.apply_changes(desired, is_first).await?;
+        self.is_first_apply = false;
         Ok(applied)
     }
 
-    async fn change(&self, wanted: &Wanted, is_first: bool) -> Result<Applied, NetError> {
+    async fn apply_changes(&self, desired: &DesiredNetworks, is_first: bool) -> Result<NetworkReport, NetError> {
         // This file exists as long as something of ours may be on the host. Without it, a host whose VMs need nothing
         // needs no rights and no programs.
-        let file = self.state.join("rules.nft");
-        let is_needed = !wanted.privates.is_empty() || !wanted.guests.is_empty();
+        let file = self.state_dir.join("rules.nft");
+        let is_needed = !desired.private_networks.is_empty() || !desired.guests.is_empty();
         if !is_needed && !file.exists() {
-            return Ok(Applied::default());
+            return Ok(NetworkReport::default());
         }
-        let seen = Seen::look().await?;
-        let (wanted, mut refused) = split(wanted, &seen);
-        let mut warnings = seen.warnings(&wanted);
+        let observed = ObservedLinks::read().await?;
+        let (desired, mut refused) = split_refused(desired, &observed);
+        let mut warnings = observed.warnings(&desired);
 
         // The rules come before the links, so that no guest sends a packet without them.
-        let created = fs::create_dir_all(&self.state).await;
-        created.map_err(NetError::file("create", &self.state))?;
-        let leftovers = seen.leftovers(&wanted);
-        let has_nat = wanted.privates.iter().any(|network| network.network.internet);
-        let routing = Routing::look(&self.state, has_nat);
+        let created = fs::create_dir_all(&self.state_dir).await;
+        created.map_err(NetError::file("create", &self.state_dir))?;
+        let leftovers = observed.leftover_bridges(&desired);
+        let has_nat = desired.private_networks.iter().any(|network| network.network.internet);
+        let routing = Routing::observe(&self.state_dir, has_nat);
         routing
-            .retire(&self.state)
-            .map_err(NetError::file("write", &self.state))?;
-        let written = fs::write(&file, rules(&wanted, &leftovers, &routing)).await;
+            .disable_unused(&self.state_dir)
+            .map_err(NetError::file("write", &self.state_dir))?;
+        let written = fs::write(&file, rules(&desired, &leftovers, &routing)).await;
         written.map_err(NetError::file("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
-        names::retire(&self.state, &wanted).await?;
-        let mtu = seen.guest_mtu(&wanted);
-        IP.run(&["-batch", "-"], &seen.ip_batch(&wanted, mtu)).await?;
-        refused.extend(connect(&seen, &wanted).await?);
+        dnsmasq::stop_unused(&self.state_dir, &desired).await?;
+        let mtu = observed.guest_mtu(&desired);
+        IP.run(&["-batch", "-"], &observed.ip_batch(&desired, mtu)).await?;
+        refused.extend(connect(&observed, &desired).await?);
         if !is_needed && leftovers.is_empty() {
             let removed = fs::remove_file(&file).await;
             removed.map_err(NetError::file("remove", &file))?;
         }
-        let bridges = seen.lan_bridges(&wanted);
+        let bridges = observed.lan_bridges(&desired);
         if !bridges.is_empty() && std::fs::read_to_string(BRIDGES_FILTERED).is_ok_and(|text| text.trim() == "1") {
-            let ruleset: Value = NFT.read(&["--json", "list", "ruleset"]).await?;
+            let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
             warnings.extend(firewall::bridge_warnings(&ruleset, &bridges));
         }
-        if wanted.privates.is_empty() {
-            return Ok(Applied {
+        if desired.private_networks.is_empty() {
+            return Ok(NetworkReport {
                 mtu: 0,
                 refused,
                 warnings,
             });
         }
 
-        let batch = bridge_batch(&wanted, &forwards().await?);
+        let batch = bridge_batch(&desired, &read_fdb().await?);
         BRIDGE.run(&["-batch", "-"], &batch).await?;
-        if has_nat && let Err(error) = routing.forward() {
+        if has_nat && let Err(error) = routing.enable_forwarding() {
             warnings.push(format!(
                 "VMs in private networks cannot reach the internet because IP forwarding could \
                  not be enabled ({error}): set net.ipv4.ip_forward=1 in /etc/sysctl.d"
             ));
         }
-        for network in &wanted.privates {
-            if let Err(error) = names::serve(&self.state, &wanted, network, mtu, is_first).await {
+        for network in &desired.private_networks {
+            if let Err(error) = dnsmasq::serve(&self.state_dir, &desired, network, mtu, is_first).await {
                 let (name, error) = (&network.name, error.with_causes());
                 warnings.push(format!("VMs in network {name} have no DNS or DHCP: {error}"));
             }
         }
-        let ruleset: Value = NFT.read(&["--json", "list", "ruleset"]).await?;
+        let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
         warnings.extend(firewall::warnings(&ruleset));
-        Ok(Applied { mtu, refused, warnings })
+        Ok(NetworkReport { mtu, refused, warnings })
     }
 }
 
 /// Separates the networks that this host cannot have, and says why.
-fn split(wanted: &Wanted, seen: &Seen) -> (Wanted, BTreeMap<ShortName, String>) {
-    let mut wanted = wanted.clone();
+fn split_refused(
+    desired: &DesiredNetworks,
+    observed: &ObservedLinks,
+) -> (DesiredNetworks, BTreeMap<ShortName, String>) {
+    let mut desired = desired.clone();
     let mut refused = BTreeMap::new();
-    wanted.privates.retain(|network| match seen.refusal(&network.network) {
-        None => true,
-        Some(reason) => {
-            refused.insert(network.name.clone(), reason);
-            false
-        }
-    });
-    (wanted, refused)
+    desired
+        .private_networks
+        .retain(|network| match observed.subnet_conflict(&network.network) {
+            None => true,
+            Some(reason) => {
+                refused.insert(network.name.clone(), reason);
+                false
+            }
+        });
+    (desired, refused)
 }

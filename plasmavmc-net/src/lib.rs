@@ -14,13 +14,13 @@
 //! the server restarts; a guest sends a packet before the rules for it are loaded.
 
 pub mod bridge;
-mod direct;
+mod dnsmasq;
 mod error;
 mod firewall;
 mod host;
 mod limits;
 mod links;
-mod names;
+mod macvtap;
 mod ports;
 mod program;
 mod routing;
@@ -32,33 +32,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU64;
 
-use plasmavmc_types::{AllowedPorts, BridgeName, CardName, MacAddress, Private, ShortName, VlanId, VmName};
+use plasmavmc_types::{AllowedPorts, BridgeName, InterfaceName, MacAddress, PrivateNetwork, ShortName, VlanId, VmName};
 
-pub use direct::Direct;
 pub use error::NetError;
-pub use host::Host;
+pub use host::HostNetwork;
 pub use links::vlan_batch;
+pub use macvtap::Macvtap;
 pub use uplink::uplink;
 
 /// What the VMs on this host need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredNetworks {
     /// This host's address, as other hosts reach it.
-    pub local: Option<IpAddr>,
+    pub local_address: Option<IpAddr>,
     /// The private networks that VMs on this host use.
-    pub privates: Vec<PrivateNet>,
+    pub private_networks: Vec<PrivateNet>,
     /// The VLANs that VMs on this host use.
     pub vlans: Vec<VlanNet>,
     /// The card of the default route. It has the VLANs of the bridges that are missing here.
-    pub uplink: Option<CardName>,
+    pub uplink: Option<InterfaceName>,
     /// The network cards of VMs on this host. A card that is missing here may send anything.
-    pub guests: Vec<Guest>,
+    pub guests: Vec<GuestNic>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrivateNet {
     pub name: ShortName,
-    pub network: Private,
+    pub network: PrivateNetwork,
     /// The addresses of the other hosts.
     pub peers: BTreeSet<IpAddr>,
     /// The VMs of this network on all hosts. Their names resolve to these addresses.
@@ -75,7 +75,7 @@ pub struct VlanNet {
 
 /// A network card of a VM on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Guest {
+pub struct GuestNic {
     pub tap: String,
     pub mac: MacAddress,
     pub name: VmName,
@@ -89,9 +89,9 @@ pub struct Guest {
     pub ports: Option<AllowedPorts>,
 }
 
-/// What came of [`Host::apply`].
+/// What came of [`HostNetwork::apply`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct NetworkReport {
     /// The largest packet that guests of private networks may send; 0 if this host has no private network.
     pub mtu: u32,
     /// The private networks and VLANs that this host cannot have, and why. No VM that needs one can start here.
@@ -100,11 +100,11 @@ pub struct Applied {
     pub warnings: Vec<String>,
 }
 
-impl Wanted {
+impl DesiredNetworks {
     /// The hosts to which this host has a tunnel for a network. All of them use the same version of IP. Servers that
     /// share a machine, as in a trial, have the same address, and also the same bridges.
     fn peers_of(&self, network: &PrivateNet) -> BTreeSet<IpAddr> {
-        let Some(local) = self.local else {
+        let Some(local) = self.local_address else {
             return BTreeSet::new();
         };
         let is_peer = |peer: &IpAddr| *peer != local && peer.is_ipv4() == local.is_ipv4();
@@ -126,10 +126,10 @@ mod tests {
     }
 
     /// A host with two guests, one in a private network and one on a bridge that people made.
-    pub fn sample() -> Wanted {
+    pub fn sample() -> DesiredNetworks {
         let private = |name: &str, number: u16, internet, names: &[(&str, &str)]| PrivateNet {
             name: ShortName::new(name).unwrap(),
-            network: Private::new(number, format!("10.90.{number}.0/24").parse().unwrap(), internet).unwrap(),
+            network: PrivateNetwork::new(number, format!("10.90.{number}.0/24").parse().unwrap(), internet).unwrap(),
             peers: ["10.77.0.2", "10.77.0.3"]
                 .iter()
                 .map(|peer| peer.parse().unwrap())
@@ -139,7 +139,7 @@ mod tests {
                 .map(|(address, name)| (address.parse().unwrap(), VmName::new(*name).unwrap()))
                 .collect(),
         };
-        let guest = |tap: &str, mac: &str, name: &str, address: Option<(u16, Ipv4Addr)>| Guest {
+        let guest = |tap: &str, mac: &str, name: &str, address: Option<(u16, Ipv4Addr)>| GuestNic {
             tap: tap.to_owned(),
             mac: mac.parse().unwrap(),
             name: VmName::new(name).unwrap(),
@@ -148,9 +148,9 @@ mod tests {
             bandwidth_mb: None,
             ports: None,
         };
-        Wanted {
-            local: Some("10.77.0.1".parse().unwrap()),
-            privates: vec![
+        DesiredNetworks {
+            local_address: Some("10.77.0.1".parse().unwrap()),
+            private_networks: vec![
                 private("blue", 7, true, &[("10.90.7.10", "web"), ("10.90.7.11", "db")]),
                 private("vault", 8, false, &[]),
             ],
@@ -163,7 +163,7 @@ mod tests {
                 ),
                 guest("pv2", "52:54:00:00:00:20", "nas", None),
             ],
-            ..Wanted::default()
+            ..DesiredNetworks::default()
         }
     }
 }

@@ -4,16 +4,16 @@
 
 use std::num::NonZeroU64;
 
-use crate::Guest;
+use crate::GuestNic;
 
 /// The chains for the cards on bridges. There are none if no card is limited.
-pub fn limits(guests: &[Guest]) -> String {
+pub fn limit_chains(guests: &[GuestNic]) -> String {
     let limited = guests
         .iter()
         .filter_map(|guest| Some((&guest.tap, guest.bandwidth_mb?)));
     let (mut from, mut to) = (String::new(), String::new());
     for (tap, bandwidth_mb) in limited {
-        let rule = rule(bandwidth_mb);
+        let rule = limit_rule(bandwidth_mb);
         from += &format!("        iifname \"{tap}\" {rule}\n");
         to += &format!("        oifname \"{tap}\" {rule}\n");
     }
@@ -32,7 +32,7 @@ pub fn limits(guests: &[Guest]) -> String {
 }
 
 /// Drops what exceeds the bandwidth. nft counts 1024 * 1024 bytes as one of its `mbytes`.
-pub fn rule(bandwidth_mb: NonZeroU64) -> String {
+pub fn limit_rule(bandwidth_mb: NonZeroU64) -> String {
     format!("limit rate over {bandwidth_mb} mbytes/second counter drop")
 }
 
@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn only_limited_cards_have_a_limit_and_it_is_for_both_directions() {
         let mut guests = sample().guests;
-        assert_eq!(limits(&guests), "");
+        assert_eq!(limit_chains(&guests), "");
         guests[1].bandwidth_mb = NonZeroU64::new(10);
         let expected = r#"    chain limit_from_guests {
         type filter hook prerouting priority dstnat; policy accept;
@@ -55,6 +55,6 @@ mod tests {
         oifname "pv2" limit rate over 10 mbytes/second counter drop
     }
 "#;
-        assert_eq!(limits(&guests), expected);
+        assert_eq!(limit_chains(&guests), expected);
     }
 }

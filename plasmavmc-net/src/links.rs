@@ -17,13 +17,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
-use plasmavmc_types::Private;
+use plasmavmc_types::PrivateNetwork;
 use serde::Deserialize;
 use serde_json::Value;
 
 pub use self::vlans::{connect, vlan_batch};
 use crate::program::{BRIDGE, IP};
-use crate::{NetError, Wanted};
+use crate::{DesiredNetworks, NetError};
 
 /// What VXLAN adds to each packet: headers of Ethernet, VXLAN, UDP and IP.
 const OVERHEAD_IPV4: u32 = 50;
@@ -34,11 +34,11 @@ const MAX_UNDERLAY_MTU: u32 = 1500;
 /// Routes to larger networks than this are ways to the world: VPNs split the default route in halves or quarters.
 const MIN_ROUTE_PREFIX: u8 = 8;
 /// An entry with this address says where a tunnel sends frames for addresses that it has not learned yet.
-const UNKNOWN: &str = "00:00:00:00:00:00";
+const FLOOD_MAC: &str = "00:00:00:00:00:00";
 
 /// The links and routes of this host.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ObservedLinks {
     links: Vec<Link>,
     routes: Vec<Route>,
 }
@@ -85,7 +85,7 @@ struct Route {
 
 /// One entry of `bridge -json fdb show`: where to send frames for an address.
 #[derive(Debug, Deserialize)]
-pub struct Forward {
+pub struct FdbEntry {
     mac: String,
     #[serde(rename = "ifname")]
     link: String,
@@ -94,19 +94,19 @@ pub struct Forward {
 }
 
 /// The tunnel of a network.
-pub fn tunnel(network: &Private) -> String {
+pub fn tunnel(network: &PrivateNetwork) -> String {
     format!("px{}", network.number)
 }
 
 /// The MAC address of a network's gateway, which is the same on all hosts: a VM that moves keeps its gateway.
-pub fn gateway_mac(network: &Private) -> String {
+pub fn gateway_mac(network: &PrivateNetwork) -> String {
     let [high, low] = network.number.to_be_bytes();
     format!("02:00:00:00:{high:02x}:{low:02x}")
 }
 
 impl Link {
     /// The number of the private network that the link was made for; `None` if it is not ours.
-    fn number(&self) -> Option<u16> {
+    fn network_number(&self) -> Option<u16> {
         let prefix = match self.info.kind.as_deref() {
             Some("bridge") => "pn",
             Some("vxlan") => "px",
@@ -117,22 +117,22 @@ impl Link {
     }
 
     /// This host's end of a tunnel; `None` for other links.
-    fn tunnel_end(&self) -> Option<IpAddr> {
+    fn local_endpoint(&self) -> Option<IpAddr> {
         let data = &self.info.data;
         let end = data.get("local").or_else(|| data.get("local6"))?;
         end.as_str()?.parse().ok()
     }
 
-    fn has(&self, address: IpAddr) -> bool {
+    fn has_address(&self, address: IpAddr) -> bool {
         self.addresses.iter().any(|own| own.local == Some(address))
     }
 }
 
-impl Seen {
-    pub async fn look() -> Result<Self, NetError> {
+impl ObservedLinks {
+    pub async fn read() -> Result<Self, NetError> {
         Ok(Self {
-            links: IP.read(&["-details", "-json", "address", "show"]).await?,
-            routes: IP.read(&["-json", "-4", "route", "show"]).await?,
+            links: IP.read_json(&["-details", "-json", "address", "show"]).await?,
+            routes: IP.read_json(&["-json", "-4", "route", "show"]).await?,
         })
     }
 
@@ -141,15 +141,15 @@ impl Seen {
     }
 
     /// The link that leads to the other hosts.
-    fn underlay(&self, wanted: &Wanted) -> Option<&Link> {
-        let local = wanted.local?;
-        self.links.iter().find(|link| link.has(local))
+    fn underlay(&self, desired: &DesiredNetworks) -> Option<&Link> {
+        let local = desired.local_address?;
+        self.links.iter().find(|link| link.has_address(local))
     }
 
     /// The largest packet that guests may send, so that it fits into a packet between hosts.
-    pub fn guest_mtu(&self, wanted: &Wanted) -> u32 {
-        let underlay = self.underlay(wanted).map_or(MAX_UNDERLAY_MTU, |link| link.mtu);
-        let overhead = match wanted.local {
+    pub fn guest_mtu(&self, desired: &DesiredNetworks) -> u32 {
+        let underlay = self.underlay(desired).map_or(MAX_UNDERLAY_MTU, |link| link.mtu);
+        let overhead = match desired.local_address {
             Some(IpAddr::V6(_)) => OVERHEAD_IPV6,
             _ => OVERHEAD_IPV4,
         };
@@ -157,21 +157,21 @@ impl Seen {
     }
 
     /// Why this host cannot have a network: it reaches other machines with the same addresses, and would lose them.
-    pub fn refusal(&self, network: &Private) -> Option<String> {
+    pub fn subnet_conflict(&self, network: &PrivateNetwork) -> Option<String> {
         let bridge = network.bridge();
         let exists = self
             .link(bridge.as_str())
-            .is_some_and(|link| link.has(network.gateway().into()));
+            .is_some_and(|link| link.has_address(network.gateway().into()));
         if exists {
             return None;
         }
         self.routes.iter().find_map(|route| {
             let link = route.dev.as_deref().filter(|link| *link != bridge.as_str())?;
-            let there = destination(&route.dst)?;
-            let overlaps = there.contains(&network.subnet) || network.subnet.contains(&there);
-            (overlaps && there.prefix_len() >= MIN_ROUTE_PREFIX).then(|| {
+            let routed = destination(&route.dst)?;
+            let overlaps = routed.contains(&network.subnet) || network.subnet.contains(&routed);
+            (overlaps && routed.prefix_len() >= MIN_ROUTE_PREFIX).then(|| {
                 format!(
-                    "its subnet {} overlaps with {there}, which this host reaches through {link}: create the network \
+                    "its subnet {} overlaps with {routed}, which this host reaches through {link}: create the network \
                      with another subnet",
                     network.subnet
                 )
@@ -180,16 +180,19 @@ impl Seen {
     }
 
     /// What keeps VMs on this host from VMs on other hosts.
-    pub fn warnings(&self, wanted: &Wanted) -> Vec<String> {
-        let Some(local) = wanted.local else { return Vec::new() };
+    pub fn warnings(&self, desired: &DesiredNetworks) -> Vec<String> {
+        let Some(local) = desired.local_address else {
+            return Vec::new();
+        };
         let mut warnings = Vec::new();
-        if self.underlay(wanted).is_none() && wanted.privates.iter().any(|network| !network.peers.is_empty()) {
+        if self.underlay(desired).is_none() && desired.private_networks.iter().any(|network| !network.peers.is_empty())
+        {
             warnings.push(format!(
                 "the host address {local} is not assigned to any network card: VMs on this host \
                  cannot reach VMs on other hosts"
             ));
         }
-        let mut peers = wanted.privates.iter().flat_map(|network| &network.peers);
+        let mut peers = desired.private_networks.iter().flat_map(|network| &network.peers);
         if let Some(other) = peers.find(|peer| peer.is_ipv4() != local.is_ipv4()) {
             warnings.push(format!(
                 "this host has the address {local} and another has {other}: their VMs cannot \
@@ -211,51 +214,60 @@ impl Seen {
     }
 
     /// The bridges that VMs outside of private networks are connected to.
-    pub fn lan_bridges(&self, wanted: &Wanted) -> BTreeSet<String> {
-        let guests = wanted.guests.iter().filter(|guest| !guest.is_private);
+    pub fn lan_bridges(&self, desired: &DesiredNetworks) -> BTreeSet<String> {
+        let guests = desired.guests.iter().filter(|guest| !guest.is_private);
         let bridges = guests.filter_map(|guest| self.link(&guest.tap)?.master.clone());
         bridges.collect()
     }
 
     /// Our bridges that nobody wants any more, but that have to stay because of a VM that still runs.
-    pub fn leftovers(&self, wanted: &Wanted) -> BTreeSet<String> {
-        let is_wanted = |number| wanted.privates.iter().any(|other| other.network.number == number);
-        let numbers = self.links.iter().filter_map(Link::number);
-        let left = numbers.filter(|number| !is_wanted(*number) && self.has_guests(*number));
+    pub fn leftover_bridges(&self, desired: &DesiredNetworks) -> BTreeSet<String> {
+        let is_desired = |number| {
+            desired
+                .private_networks
+                .iter()
+                .any(|other| other.network.number == number)
+        };
+        let numbers = self.links.iter().filter_map(Link::network_number);
+        let left = numbers.filter(|number| !is_desired(*number) && self.has_guests(*number));
         left.map(|number| format!("pn{number}"))
-            .chain(self.left_vlans(wanted))
+            .chain(self.leftover_vlans(desired))
             .collect()
     }
 
     /// Whether a link of ours may stay as it is. A tunnel must start at the host's present address.
-    fn may_stay(&self, link: &Link, number: u16, wanted: &Wanted) -> bool {
-        match wanted.privates.iter().find(|other| other.network.number == number) {
+    fn can_keep(&self, link: &Link, number: u16, desired: &DesiredNetworks) -> bool {
+        match desired
+            .private_networks
+            .iter()
+            .find(|other| other.network.number == number)
+        {
             None => self.has_guests(number),
-            Some(network) => match link.tunnel_end() {
+            Some(network) => match link.local_endpoint() {
                 None => true,
-                end => end == wanted.local && !wanted.peers_of(network).is_empty(),
+                end => end == desired.local_address && !desired.peers_of(network).is_empty(),
             },
         }
     }
 
     /// Commands for `ip -batch`. Those for links that exist change nothing if nothing has to change.
-    pub fn ip_batch(&self, wanted: &Wanted, mtu: u32) -> String {
+    pub fn ip_batch(&self, desired: &DesiredNetworks, mtu: u32) -> String {
         let mut batch = String::new();
         let mut staying = Vec::new();
-        for link in self.unused_vlans(wanted) {
+        for link in self.unused_vlans(desired) {
             batch += &format!("link del dev {}\n", link.name);
         }
         for link in &self.links {
-            match link.number() {
-                Some(number) if self.may_stay(link, number, wanted) => staying.push(link),
+            match link.network_number() {
+                Some(number) if self.can_keep(link, number, desired) => staying.push(link),
                 Some(_) => batch += &format!("link del dev {}\n", link.name),
                 None => {}
             }
         }
-        for network in &wanted.privates {
+        for network in &desired.private_networks {
             let found = |name: &str| staying.iter().copied().find(|link| link.name == name);
             batch += &bridge_commands(&network.network, mtu, found(network.network.bridge().as_str()));
-            if let Some(local) = wanted.local.filter(|_| !wanted.peers_of(network).is_empty()) {
+            if let Some(local) = desired.local_address.filter(|_| !desired.peers_of(network).is_empty()) {
                 let exists = found(&tunnel(&network.network)).is_some();
                 batch += &tunnel_commands(&network.network, local, exists);
             }
@@ -270,7 +282,7 @@ fn destination(text: &str) -> Option<Ipv4Net> {
     text.parse().ok().or_else(host)
 }
 
-fn bridge_commands(network: &Private, mtu: u32, existing: Option<&Link>) -> String {
+fn bridge_commands(network: &PrivateNetwork, mtu: u32, existing: Option<&Link>) -> String {
     let (bridge, mac) = (network.bridge(), gateway_mac(network));
     let (gateway, prefix) = (network.gateway(), network.subnet.prefix_len());
     let mut commands = String::new();
@@ -297,7 +309,7 @@ fn bridge_commands(network: &Private, mtu: u32, existing: Option<&Link>) -> Stri
         )
 }
 
-fn tunnel_commands(network: &Private, local: IpAddr, exists: bool) -> String {
+fn tunnel_commands(network: &PrivateNetwork, local: IpAddr, exists: bool) -> String {
     let (bridge, tunnel, number) = (network.bridge(), tunnel(network), network.number);
     let mut commands = String::new();
     if !exists {
@@ -316,23 +328,25 @@ fn tunnel_commands(network: &Private, local: IpAddr, exists: bool) -> String {
 }
 
 /// What the bridges and tunnels of this host know.
-pub async fn forwards() -> Result<Vec<Forward>, NetError> {
-    BRIDGE.read(&["-json", "fdb", "show"]).await
+pub async fn read_fdb() -> Result<Vec<FdbEntry>, NetError> {
+    BRIDGE.read_json(&["-json", "fdb", "show"]).await
 }
 
 /// Commands for `bridge -batch`, which tell each tunnel where the other hosts are.
-pub fn bridge_batch(wanted: &Wanted, seen: &[Forward]) -> String {
+pub fn bridge_batch(desired: &DesiredNetworks, observed: &[FdbEntry]) -> String {
     let mut batch = String::new();
-    for network in &wanted.privates {
+    for network in &desired.private_networks {
         let tunnel = tunnel(&network.network);
-        let peers = wanted.peers_of(network);
-        let known = seen.iter().filter(|entry| entry.link == tunnel && entry.mac == UNKNOWN);
+        let peers = desired.peers_of(network);
+        let known = observed
+            .iter()
+            .filter(|entry| entry.link == tunnel && entry.mac == FLOOD_MAC);
         let known: BTreeSet<IpAddr> = known.filter_map(|entry| entry.dst.as_ref()?.parse().ok()).collect();
         for peer in peers.difference(&known) {
-            batch += &format!("fdb append {UNKNOWN} dev {tunnel} dst {peer} self permanent\n");
+            batch += &format!("fdb append {FLOOD_MAC} dev {tunnel} dst {peer} self permanent\n");
         }
         for gone in known.difference(&peers) {
-            batch += &format!("fdb del {UNKNOWN} dev {tunnel} dst {gone} self\n");
+            batch += &format!("fdb del {FLOOD_MAC} dev {tunnel} dst {gone} self\n");
         }
     }
     batch
@@ -362,17 +376,17 @@ link set dev px7 up
         "linkinfo":{"info_kind":"vxlan","info_data":{"id":7,"local":"10.77.0.1"}}}"#;
     const TAP: &str = r#"{"ifname":"pv1","mtu":1450,"master":"pn7","linkinfo":{"info_kind":"tun"},"addr_info":[]}"#;
 
-    fn seen(links: &[&str]) -> Seen {
-        Seen {
+    fn seen(links: &[&str]) -> ObservedLinks {
+        ObservedLinks {
             links: serde_json::from_str(&format!("[{}]", links.join(","))).unwrap(),
             routes: Vec::new(),
         }
     }
 
-    fn blue() -> Wanted {
-        let mut wanted = sample();
-        wanted.privates.truncate(1);
-        wanted
+    fn blue() -> DesiredNetworks {
+        let mut desired = sample();
+        desired.private_networks.truncate(1);
+        desired
     }
 
     #[test]
@@ -385,26 +399,29 @@ link set dev px7 up
 
     #[test]
     fn only_links_that_do_not_fit_any_more_are_removed() {
-        let removed = |seen: Seen, wanted: &Wanted| {
-            let batch = seen.ip_batch(wanted, 1450);
+        let removed = |observed: ObservedLinks, desired: &DesiredNetworks| {
+            let batch = observed.ip_batch(desired, 1450);
             let removed = batch.lines().filter(|line| line.contains(" del "));
             removed.map(str::to_owned).collect::<Vec<_>>()
         };
-        let nothing = Wanted::default();
-        let moved = Wanted {
-            local: Some("10.77.0.9".parse().unwrap()),
+        let nothing = DesiredNetworks::default();
+        let moved = DesiredNetworks {
+            local_address: Some("10.77.0.9".parse().unwrap()),
             ..blue()
         };
-        let alone = Wanted { local: None, ..blue() };
+        let alone = DesiredNetworks {
+            local_address: None,
+            ..blue()
+        };
         let mut renumbered = blue();
-        renumbered.privates[0].network.subnet = "10.91.0.0/24".parse().unwrap();
+        renumbered.private_networks[0].network.subnet = "10.91.0.0/24".parse().unwrap();
         let not_ours = [
             r#"{"ifname":"pn7","mtu":1500,"linkinfo":{"info_kind":"dummy"}}"#,
             r#"{"ifname":"pn07","mtu":1500,"linkinfo":{"info_kind":"bridge"}}"#,
             r#"{"ifname":"px7","mtu":1500,"linkinfo":{"info_kind":"gre","info_data":{"local":"any"}}}"#,
         ];
         let network: &[&str] = &[CARD, BRIDGE, TUNNEL];
-        let table: [(&[&str], &Wanted, &[&str]); 6] = [
+        let table: [(&[&str], &DesiredNetworks, &[&str]); 6] = [
             (network, &nothing, &["link del dev pn7", "link del dev px7"]),
             (&[BRIDGE, TUNNEL, TAP], &nothing, &[]),
             (&not_ours, &nothing, &[]),
@@ -412,11 +429,19 @@ link set dev px7 up
             (network, &alone, &["link del dev px7"]),
             (network, &renumbered, &["address del 10.90.7.1/24 dev pn7"]),
         ];
-        for (links, wanted, expected) in table {
-            assert_eq!(removed(seen(links), wanted), expected, "{wanted:?}");
+        for (links, desired, expected) in table {
+            assert_eq!(removed(seen(links), desired), expected, "{desired:?}");
         }
-        assert!(seen(&[BRIDGE, TUNNEL, TAP]).leftovers(&nothing).into_iter().eq(["pn7"]));
-        assert!(seen(network).leftovers(&nothing).is_empty() && seen(&[BRIDGE, TAP]).leftovers(&blue()).is_empty());
+        assert!(
+            seen(&[BRIDGE, TUNNEL, TAP])
+                .leftover_bridges(&nothing)
+                .into_iter()
+                .eq(["pn7"])
+        );
+        assert!(
+            seen(network).leftover_bridges(&nothing).is_empty()
+                && seen(&[BRIDGE, TAP]).leftover_bridges(&blue()).is_empty()
+        );
     }
 
     #[test]
@@ -425,7 +450,7 @@ link set dev px7 up
             {"mac":"00:00:00:00:00:00","ifname":"px7","dst":"10.77.0.4","flags":["self"]},
             {"mac":"52:54:00:00:00:11","ifname":"px7","dst":"10.77.0.5","flags":["self"]},
             {"mac":"33:33:00:00:00:01","ifname":"pn7","flags":["self"]}]"#;
-        let batch = bridge_batch(&blue(), &serde_json::from_str::<Vec<Forward>>(entries).unwrap());
+        let batch = bridge_batch(&blue(), &serde_json::from_str::<Vec<FdbEntry>>(entries).unwrap());
         let expected = "fdb append 00:00:00:00:00:00 dev px7 dst 10.77.0.3 self permanent\n\
                         fdb del 00:00:00:00:00:00 dev px7 dst 10.77.0.4 self\n";
         assert_eq!(batch, expected);
@@ -435,14 +460,14 @@ link set dev px7 up
     fn a_network_never_hides_another_that_the_host_reaches() {
         let refusal = |dst: &str, dev: &str| {
             let route = format!(r#"[{{"dst":"{dst}","dev":"{dev}"}},{{"type":"blackhole","dst":"10.9.0.0/16"}}]"#);
-            let seen = Seen {
+            let observed = ObservedLinks {
                 routes: serde_json::from_str(&route).unwrap(),
                 ..seen(&[CARD])
             };
-            seen.refusal(&blue().privates[0].network)
+            observed.subnet_conflict(&blue().private_networks[0].network)
         };
-        for there in ["10.90.7.0/24", "10.90.7.9", "10.0.0.0/8"] {
-            let reason = refusal(there, "eth0").unwrap();
+        for routed in ["10.90.7.0/24", "10.90.7.9", "10.0.0.0/8"] {
+            let reason = refusal(routed, "eth0").unwrap();
             assert!(reason.contains("eth0") && reason.contains("10.90.7.0/24"), "{reason}");
         }
         let harmless = [
@@ -451,8 +476,8 @@ link set dev px7 up
             ("10.90.8.0/24", "eth0"),
             ("10.90.7.0/24", "pn7"),
         ];
-        for (there, link) in harmless {
-            assert_eq!(refusal(there, link), None, "{there}");
+        for (routed, link) in harmless {
+            assert_eq!(refusal(routed, link), None, "{routed}");
         }
     }
 
@@ -468,13 +493,13 @@ link set dev px7 up
             ("fd77::1", 1500, 1430),
         ];
         for (address, underlay, expected) in table {
-            let wanted = Wanted {
-                local: Some(address.parse().unwrap()),
-                ..Wanted::default()
+            let desired = DesiredNetworks {
+                local_address: Some(address.parse().unwrap()),
+                ..DesiredNetworks::default()
             };
-            assert_eq!(seen(&[&card(underlay, address)]).guest_mtu(&wanted), expected);
+            assert_eq!(seen(&[&card(underlay, address)]).guest_mtu(&desired), expected);
         }
-        assert_eq!(seen(&[]).guest_mtu(&Wanted::default()), 1450);
+        assert_eq!(seen(&[]).guest_mtu(&DesiredNetworks::default()), 1450);
     }
 
     #[test]
@@ -483,7 +508,7 @@ link set dev px7 up
         let warnings = seen(&[]).warnings(&blue());
         assert!(warnings.len() == 1 && warnings[0].contains("10.77.0.1"), "{warnings:?}");
         let mut mixed = blue();
-        mixed.privates[0].peers.insert("fd77::2".parse().unwrap());
+        mixed.private_networks[0].peers.insert("fd77::2".parse().unwrap());
         let warnings = seen(&[CARD]).warnings(&mixed);
         assert!(warnings.len() == 1 && warnings[0].contains("fd77::2"), "{warnings:?}");
     }

@@ -5,10 +5,10 @@
 
 use plasmavmc_types::AllowedPorts;
 
-use crate::Guest;
+use crate::GuestNic;
 
 /// The chain for the cards on bridges. There is none if all guests accept everything.
-pub fn ports(guests: &[Guest]) -> String {
+pub fn port_filter_chain(guests: &[GuestNic]) -> String {
     let chosen = guests
         .iter()
         .filter_map(|guest| Some((&guest.tap, guest.ports.as_ref()?)));
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn only_guests_with_chosen_ports_have_rules_for_them() {
         let mut guests = sample().guests;
-        assert_eq!(ports(&guests), "");
+        assert_eq!(port_filter_chain(&guests), "");
         guests[1].ports = Some(AllowedPorts::new("22,8000-8100").unwrap());
         let expected = r#"    chain ports_of_guests {
         type filter hook postrouting priority filter; policy accept;
@@ -59,6 +59,6 @@ mod tests {
         oifname "pv2" udp dport 0-32767 udp dport != { 22,8000-8100 } counter drop
     }
 "#;
-        assert_eq!(ports(&guests), expected);
+        assert_eq!(port_filter_chain(&guests), expected);
     }
 }

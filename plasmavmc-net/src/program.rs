@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::NetError;
 
 /// These programs take milliseconds. On a busy host they may wait for the kernel's lock on network settings.
-const DEADLINE: Duration = Duration::from_secs(20);
+const RUN_TIMEOUT: Duration = Duration::from_secs(20);
 /// More than the firewall rules of a host with thousands of containers.
 const MAX_OUTPUT_BYTES: u64 = 16 << 20;
 /// With this, `ip` and `bridge` name the line of a batch that failed.
@@ -49,7 +49,7 @@ impl Program {
     pub async fn run(self, arguments: &[&str], input: &str) -> Result<String, NetError> {
         tracing::debug!(program = self.name, ?arguments, input, "running");
         let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::NotFound => NetError::Missing {
+            io::ErrorKind::NotFound => NetError::ProgramMissing {
                 program: self.name,
                 package: self.package,
             },
@@ -70,39 +70,39 @@ impl Program {
         let mut child = start(command).await.map_err(failed)?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let ending = async {
-            let ((), output, complaint) = tokio::join!(feed(stdin, input), read(stdout), read(stderr));
-            Ok::<_, io::Error>((output?, complaint?, child.wait().await?))
+            let ((), output, message) = tokio::join!(write_stdin(stdin, input), read(stdout), read(stderr));
+            Ok::<_, io::Error>((output?, message?, child.wait().await?))
         };
         // When the deadline passes, dropping the child kills it.
-        let ended = timeout(DEADLINE, ending).await.map_err(|_| NetError::Late {
+        let ended = timeout(RUN_TIMEOUT, ending).await.map_err(|_| NetError::TimedOut {
             program: self.name,
-            deadline: DEADLINE,
+            deadline: RUN_TIMEOUT,
         })?;
-        let (output, complaint, status) = ended.map_err(failed)?;
-        match complaint.trim() {
+        let (output, message, status) = ended.map_err(failed)?;
+        match message.trim() {
             _ if status.success() => Ok(output),
             "" => Err(self.failure(status.to_string())),
-            complaint if complaint.contains("Operation not permitted") => Err(NetError::NotPermitted {
+            message if message.contains("Operation not permitted") => Err(NetError::NotPermitted {
                 what: format!("run {}", self.name),
                 capability: "CAP_NET_ADMIN",
             }),
-            complaint => Err(self.failure(with_failed_line(complaint, input))),
+            message => Err(self.failure(with_failed_line(message, input))),
         }
     }
 
     /// Runs the program and reads the JSON that it prints.
-    pub async fn read<T: DeserializeOwned>(self, arguments: &[&str]) -> Result<T, NetError> {
+    pub async fn read_json<T: DeserializeOwned>(self, arguments: &[&str]) -> Result<T, NetError> {
         let output = self.run(arguments, "").await?;
-        serde_json::from_str(&output).map_err(|source| NetError::Unreadable {
+        serde_json::from_str(&output).map_err(|source| NetError::InvalidOutput {
             program: self.name,
             source,
         })
     }
 
-    fn failure(self, complaint: String) -> NetError {
+    fn failure(self, message: String) -> NetError {
         NetError::Failed {
             program: self.name,
-            complaint,
+            message,
         }
     }
 }
@@ -119,7 +119,7 @@ async fn start(mut command: Command) -> io::Result<tokio::process::Child> {
     child.await.map_err(io::Error::other)?
 }
 
-async fn feed(stdin: Option<ChildStdin>, input: &str) {
+async fn write_stdin(stdin: Option<ChildStdin>, input: &str) {
     if let Some(mut stdin) = stdin {
         // A program that refuses its input closes it early. Its complaint explains more than this error.
         let _ = stdin.write_all(input.as_bytes()).await;
@@ -136,14 +136,14 @@ async fn read(stream: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
 }
 
 /// Replaces the number of the line that failed by the line.
-fn with_failed_line(complaint: &str, input: &str) -> String {
-    let found = complaint.rsplit_once(FAILED_LINE).and_then(|(reason, number)| {
+fn with_failed_line(message: &str, input: &str) -> String {
+    let found = message.rsplit_once(FAILED_LINE).and_then(|(reason, number)| {
         let number: usize = number.trim().parse().ok()?;
         Some((reason.trim(), input.lines().nth(number.checked_sub(1)?)?))
     });
     match found {
         Some((reason, line)) => format!("{reason} (in {line:?})"),
-        None => complaint.to_owned(),
+        None => message.to_owned(),
     }
 }
 
@@ -163,8 +163,8 @@ mod tests {
             ("Command failed -:0", "Command failed -:0"),
             ("Error: syntax error", "Error: syntax error"),
         ];
-        for (complaint, expected) in table {
-            assert_eq!(with_failed_line(complaint, input), expected);
+        for (message, expected) in table {
+            assert_eq!(with_failed_line(message, input), expected);
         }
     }
 

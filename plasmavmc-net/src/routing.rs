@@ -11,7 +11,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-const IS_ROUTER: &str = "/proc/sys/net/ipv4/ip_forward";
+const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const LINKS: &str = "/proc/sys/net/ipv4/conf";
 /// Names of links that get no answers for guests.
 const SKIPPED: [&str; 3] = ["all", "default", "lo"];
@@ -31,12 +31,12 @@ fn list_file(state: &Path) -> PathBuf {
     state.join("forwarding")
 }
 
-fn listed(state: &Path) -> BTreeSet<String> {
+fn recorded_links(state: &Path) -> BTreeSet<String> {
     let list = fs::read_to_string(list_file(state)).unwrap_or_default();
     list.lines().map(str::to_owned).collect()
 }
 
-fn switch(link: &str) -> PathBuf {
+fn forwarding_sysctl(link: &str) -> PathBuf {
     Path::new(LINKS).join(link).join("forwarding")
 }
 
@@ -57,13 +57,16 @@ fn is_private(link: &str) -> bool {
 
 impl Routing {
     /// `has_nat`: whether a private network here has a way out.
-    pub fn look(state: &Path, has_nat: bool) -> Self {
-        let ours = listed(state);
+    pub fn observe(state: &Path, has_nat: bool) -> Self {
+        let ours = recorded_links(state);
         let is_needed = |link: &String| {
             let is_skipped = SKIPPED.contains(&link.as_str()) || SKIPPED_PREFIXES.iter().any(|it| link.starts_with(it));
-            !is_skipped && !is_private(link) && !link.contains('"') && (ours.contains(link) || !is_on(switch(link)))
+            !is_skipped
+                && !is_private(link)
+                && !link.contains('"')
+                && (ours.contains(link) || !is_on(forwarding_sysctl(link)))
         };
-        let needs_links = has_nat && !is_on(IS_ROUTER);
+        let needs_links = has_nat && !is_on(IP_FORWARD);
         Self {
             links: all_links().filter(|link| needs_links && is_needed(link)).collect(),
             nfs_servers: nfs_servers(&fs::read_to_string("/proc/self/mounts").unwrap_or_default()),
@@ -71,13 +74,13 @@ impl Routing {
     }
 
     /// Comes before the rules are loaded: turns off the links that these no longer cover.
-    pub fn retire(&self, state: &Path) -> io::Result<()> {
-        let before = listed(state);
+    pub fn disable_unused(&self, state: &Path) -> io::Result<()> {
+        let before = recorded_links(state);
         for link in before
             .difference(&self.links)
-            .filter(|link| !is_on(IS_ROUTER) && is_on(switch(link)))
+            .filter(|link| !is_on(IP_FORWARD) && is_on(forwarding_sysctl(link)))
         {
-            fs::write(switch(link), "0")?;
+            fs::write(forwarding_sysctl(link), "0")?;
         }
         if before == self.links {
             return Ok(());
@@ -89,10 +92,10 @@ impl Routing {
     }
 
     /// Comes after the rules and the bridges.
-    pub fn forward(&self) -> io::Result<()> {
+    pub fn enable_forwarding(&self) -> io::Result<()> {
         let links = all_links().filter(|link| self.links.contains(link) || is_private(link));
         links
-            .map(|link| switch(&link))
+            .map(|link| forwarding_sysctl(&link))
             .filter(|switch| !is_on(switch))
             .try_for_each(|switch| fs::write(switch, "1"))
     }

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use crate::limits::limits;
+use crate::limits::limit_chains;
 use crate::links::{gateway_mac, tunnel};
-use crate::ports::ports;
+use crate::ports::port_filter_chain;
 use crate::routing::Routing;
-use crate::{Guest, PrivateNet, Wanted};
+use crate::{DesiredNetworks, GuestNic, PrivateNet};
 
 /// Declares each table first, because only a table that exists can be deleted.
 const RESET: &str = "\
@@ -27,7 +27,7 @@ delete table bridge plasmavmc
 ";
 
 /// What a guest may send. The sets and the map that these chains use depend on the guests.
-const GUARD: &str = "    chain from_guest {
+const ANTI_SPOOFING: &str = "    chain from_guest {
         type filter hook prerouting priority dstnat; policy accept;
         iifname vmap @guests
     }
@@ -58,35 +58,35 @@ const GUARD: &str = "    chain from_guest {
 
 /// The file for `nft -f`. If nothing is wanted, it removes our tables. `leftovers` are bridges of ours that nobody
 /// wants any more, but that still have a VM.
-pub fn rules(wanted: &Wanted, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
+pub fn rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
     let mut rules = RESET.to_owned();
     // Without a private network there is nothing to route, and the kernel need not track connections.
-    if !wanted.privates.is_empty() {
-        rules += &routed(wanted, routing);
+    if !desired.private_networks.is_empty() {
+        rules += &inet_table(desired, routing);
     }
-    if !wanted.vlans.is_empty() {
-        rules += &apart(wanted);
+    if !desired.vlans.is_empty() {
+        rules += &vlan_isolation_rules(desired);
     }
     if !leftovers.is_empty() {
-        rules += &left(leftovers);
+        rules += &leftover_rules(leftovers);
     }
-    if !wanted.privates.is_empty() || !wanted.guests.is_empty() {
-        rules += &bridged(wanted);
+    if !desired.private_networks.is_empty() || !desired.guests.is_empty() {
+        rules += &bridge_table(desired);
     }
     rules
 }
 
-fn routed(wanted: &Wanted, routing: &Routing) -> String {
+fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
     let (mut input, mut forward, mut postrouting) = (String::new(), String::new(), String::new());
-    let hosts: BTreeSet<IpAddr> = wanted
-        .privates
+    let hosts: BTreeSet<IpAddr> = desired
+        .private_networks
         .iter()
-        .flat_map(|network| wanted.peers_of(network))
+        .flat_map(|network| desired.peers_of(network))
         .collect();
     if let Some(first) = hosts.first() {
         let ip = if first.is_ipv4() { "ip" } else { "ip6" };
         let hosts = list(&hosts);
-        let numbers = list(wanted.privates.iter().map(|network| network.network.number));
+        let numbers = list(desired.private_networks.iter().map(|network| network.network.number));
         // A stranger's packets would reach the VMs. Other programs use this port too, so the rule looks at the number
         // of the network, 96 bits behind the start of the UDP header.
         input +=
@@ -94,11 +94,11 @@ fn routed(wanted: &Wanted, routing: &Routing) -> String {
         // What a guest sends to the world has the address of this host, which the other hosts trust.
         forward += &format!("        udp dport 4789 {ip} daddr {{ {hosts} }} counter drop\n");
     }
-    for private in &wanted.privates {
+    for private in &desired.private_networks {
         let network = &private.network;
         let (bridge, subnet) = (network.bridge(), network.subnet);
-        input += &to_host(bridge.as_str());
-        let hosts: Vec<IpAddr> = wanted.peers_of(private).into_iter().filter(IpAddr::is_ipv4).collect();
+        input += &host_input_rules(bridge.as_str());
+        let hosts: Vec<IpAddr> = desired.peers_of(private).into_iter().filter(IpAddr::is_ipv4).collect();
         if !hosts.is_empty() {
             let hosts = list(&hosts);
             forward += &format!("        iifname \"{bridge}\" ct state new ip daddr {{ {hosts} }} counter drop\n");
@@ -113,12 +113,12 @@ fn routed(wanted: &Wanted, routing: &Routing) -> String {
                 &format!("{outgoing} meta l4proto {{ tcp, udp }} masquerade to :1024-65535\n{outgoing} masquerade\n");
             // A host accepts the packets of tunnels at all its addresses, and only one of them is known here.
             forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" udp dport 4789 counter drop\n");
-            forward += &to_nfs_servers(bridge.as_str(), routing);
+            forward += &block_nfs_servers(bridge.as_str(), routing);
         } else {
             forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
         }
     }
-    forward += &between_own_networks(routing);
+    forward += &block_transit(routing);
     format!(
         "table inet plasmavmc {{
     chain input {{
@@ -136,7 +136,7 @@ fn routed(wanted: &Wanted, routing: &Routing) -> String {
 }
 
 /// Exports often admit the address of a host from any port.
-fn to_nfs_servers(bridge: &str, routing: &Routing) -> String {
+fn block_nfs_servers(bridge: &str, routing: &Routing) -> String {
     let rule = |server| {
         format!(
             "        iifname \"{bridge}\" ip daddr {server} meta l4proto {{ tcp, udp }} th dport 2049 counter drop\n"
@@ -146,7 +146,7 @@ fn to_nfs_servers(bridge: &str, routing: &Routing) -> String {
 }
 
 /// Docker makes the kernel check packets here, too, that only pass from port to port of one bridge.
-fn between_own_networks(routing: &Routing) -> String {
+fn block_transit(routing: &Routing) -> String {
     let all = list(routing.links.iter().map(|link| format!("\"{link}\"")));
     let rule = |link| {
         format!("        meta nfproto ipv4 iifname \"{link}\" oifname != \"{link}\" oifname {{ {all} }} counter drop\n")
@@ -156,7 +156,7 @@ fn between_own_networks(routing: &Routing) -> String {
 
 /// Guests get names and addresses from their host. They must not reach the servers of the cluster, which control every
 /// VM.
-fn to_host(bridge: &str) -> String {
+fn host_input_rules(bridge: &str) -> String {
     format!(
         "        iifname \"{bridge}\" ct state new tcp dport != 53 counter drop
         iifname \"{bridge}\" ct state new udp dport != {{ 53, 67 }} counter drop
@@ -165,27 +165,27 @@ fn to_host(bridge: &str) -> String {
 }
 
 /// A VM may run on for a while after its network was deleted. Its host still has an address there.
-fn left(bridges: &BTreeSet<String>) -> String {
-    let input: String = bridges.iter().map(|bridge| to_host(bridge)).collect();
+fn leftover_rules(bridges: &BTreeSet<String>) -> String {
+    let input: String = bridges.iter().map(|bridge| host_input_rules(bridge)).collect();
     let forward = |bridge| format!("        iifname \"{bridge}\" oifname != \"{bridge}\" ct state new counter drop\n");
     let forward: String = bridges.iter().map(forward).collect();
-    filters("leftovers", &input, &forward)
+    filter_chains("leftovers", &input, &forward)
 }
 
 /// A VLAN often exists to keep its machines from the hosts. So the hosts neither answer them nor forward their packets.
-fn apart(wanted: &Wanted) -> String {
+fn vlan_isolation_rules(desired: &DesiredNetworks) -> String {
     let (mut input, mut forward) = (String::new(), String::new());
-    for network in &wanted.vlans {
+    for network in &desired.vlans {
         let bridge = network.vlan.bridge();
         input += &format!("        iifname \"{bridge}\" counter drop\n");
         // Docker makes the kernel check packets here, too, that only pass from port to port.
         forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
     }
-    filters("vlans", &input, &forward)
+    filter_chains("vlans", &input, &forward)
 }
 
 /// Rules for packets to this host, and for those that it would forward.
-fn filters(from: &str, input: &str, forward: &str) -> String {
+fn filter_chains(from: &str, input: &str, forward: &str) -> String {
     format!(
         "table inet plasmavmc {{
     chain input_from_{from} {{
@@ -199,12 +199,12 @@ fn filters(from: &str, input: &str, forward: &str) -> String {
     )
 }
 
-fn bridged(wanted: &Wanted) -> String {
-    let chain_of = |guest: &Guest| match guest.is_private {
+fn bridge_table(desired: &DesiredNetworks) -> String {
+    let chain_of = |guest: &GuestNic| match guest.is_private {
         true => "from_private_guest",
         false => "from_lan_guest",
     };
-    let guests = wanted.guests.iter();
+    let guests = desired.guests.iter();
     let chains = guests
         .clone()
         .map(|guest| format!("\"{}\" : goto {}", guest.tap, chain_of(guest)));
@@ -212,9 +212,9 @@ fn bridged(wanted: &Wanted) -> String {
     let addresses = guests.filter_map(|guest| Some(format!("\"{}\" . {}", guest.tap, guest.address?.1)));
     // Each host has the gateway of a network, with the same addresses, and answers the DHCP requests of its own guests.
     // So nothing from a gateway and no request may get to other hosts.
-    let (limits, ports) = (limits(&wanted.guests), ports(&wanted.guests));
+    let (limits, ports) = (limit_chains(&desired.guests), port_filter_chain(&desired.guests));
     let mut to_hosts = String::new();
-    for PrivateNet { network, .. } in &wanted.privates {
+    for PrivateNet { network, .. } in &desired.private_networks {
         let (tunnel, mac) = (tunnel(network), gateway_mac(network));
         to_hosts += &format!("        oifname \"{tunnel}\" ether saddr {mac} drop\n");
         to_hosts += &format!("        oifname \"{tunnel}\" udp dport 67 drop\n");
@@ -230,7 +230,7 @@ fn bridged(wanted: &Wanted) -> String {
     set addresses {{
         type ifname . ipv4_addr
 {}    }}
-{GUARD}{limits}{ports}    chain to_hosts {{
+{ANTI_SPOOFING}{limits}{ports}    chain to_hosts {{
         type filter hook postrouting priority filter; policy accept;
 {to_hosts}    }}
 }}
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn the_rules_of_a_host_are_these() {
-        let expected = [RESET, ROUTED, GUESTS, GUARD, TO_HOSTS].concat();
+        let expected = [RESET, ROUTED, GUESTS, ANTI_SPOOFING, TO_HOSTS].concat();
         let routing = Routing {
             links: ["eth0", "eth1"].map(str::to_owned).into(),
             nfs_servers: [[10, 77, 0, 9].into()].into(),
@@ -331,8 +331,8 @@ mod tests {
 
     #[test]
     fn a_host_takes_no_packets_from_the_vlans_of_its_guests() {
-        let wanted = Wanted {
-            privates: Vec::new(),
+        let desired = DesiredNetworks {
+            private_networks: Vec::new(),
             vlans: vec![iot()],
             ..sample()
         };
@@ -347,13 +347,17 @@ mod tests {
     }
 }
 "#;
-        let rules = rules(&wanted, &BTreeSet::new(), &Routing::default());
+        let rules = rules(&desired, &BTreeSet::new(), &Routing::default());
         assert!(rules.contains(expected), "{rules}");
     }
 
     #[test]
     fn a_vm_whose_network_is_gone_does_not_reach_the_servers() {
-        let rules = rules(&Wanted::default(), &["pn7".to_owned()].into(), &Routing::default());
+        let rules = rules(
+            &DesiredNetworks::default(),
+            &["pn7".to_owned()].into(),
+            &Routing::default(),
+        );
         for expected in [
             "iifname \"pn7\" ct state new tcp dport != 53 counter drop",
             "iifname \"pn7\" oifname != \"pn7\" ct state new counter drop",
@@ -364,15 +368,15 @@ mod tests {
 
     #[test]
     fn a_host_loads_only_the_tables_that_it_needs() {
-        let rules = |wanted: &Wanted| rules(wanted, &BTreeSet::new(), &Routing::default());
-        assert_eq!(rules(&Wanted::default()), RESET);
-        let on_lans = Wanted {
-            privates: Vec::new(),
+        let rules = |desired: &DesiredNetworks| rules(desired, &BTreeSet::new(), &Routing::default());
+        assert_eq!(rules(&DesiredNetworks::default()), RESET);
+        let on_lans = DesiredNetworks {
+            private_networks: Vec::new(),
             ..sample()
         };
-        assert!(!rules(&on_lans).contains("masquerade") && rules(&on_lans).contains(GUARD));
-        let alone = Wanted {
-            local: None,
+        assert!(!rules(&on_lans).contains("masquerade") && rules(&on_lans).contains(ANTI_SPOOFING));
+        let alone = DesiredNetworks {
+            local_address: None,
             ..sample()
         };
         assert!(!rules(&alone).contains("@th") && rules(&alone).contains("masquerade"));

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use plasmavmc_types::CardName;
+use plasmavmc_types::InterfaceName;
 
 /// Routes and links in the network namespace of the calling thread.
 pub const ROUTES: &str = "/proc/thread-self/net/route";
@@ -11,15 +11,17 @@ pub const LINKS: &str = "/sys/class/net";
 pub const ETHERNET: &str = "1";
 
 /// The network card to the other machines: the card of the best default route, among those that take VMs.
-pub fn uplink() -> Option<CardName> {
+pub fn uplink() -> Option<InterfaceName> {
     choose(&std::fs::read_to_string(ROUTES).ok()?, Path::new(LINKS))
 }
 
-fn choose(routes: &str, links: &Path) -> Option<CardName> {
+fn choose(routes: &str, links: &Path) -> Option<InterfaceName> {
     let mut defaults: Vec<_> = routes.lines().filter_map(default_route).collect();
     defaults.sort_unstable();
-    let (_, card, _) = defaults.into_iter().find(|(_, card, _)| takes_vms(&links.join(card)))?;
-    CardName::new(card).ok()
+    let (_, card, _) = defaults
+        .into_iter()
+        .find(|(_, card, _)| supports_macvtap(&links.join(card)))?;
+    InterfaceName::new(card).ok()
 }
 
 /// The metric, the card and the gateway, if the line describes a default route. Without a gateway, that is 0.0.0.0.
@@ -36,7 +38,7 @@ pub fn default_route(line: &str) -> Option<(u32, &str, Ipv4Addr)> {
 }
 
 /// A Wi-Fi card sends only with its own address, and a card in a bridge or bond gives all packets to that.
-fn takes_vms(link: &Path) -> bool {
+fn supports_macvtap(link: &Path) -> bool {
     let kind = std::fs::read_to_string(link.join("type")).unwrap_or_default();
     let is_taken = ["phy80211", "wireless", "master"]
         .iter()
@@ -78,7 +80,7 @@ mod tests {
         for (routes, expected) in table {
             let routes = routes.concat();
             let chosen = choose(&routes, links.path());
-            assert_eq!(chosen.as_ref().map(CardName::as_str), expected, "{routes}");
+            assert_eq!(chosen.as_ref().map(InterfaceName::as_str), expected, "{routes}");
         }
     }
 }

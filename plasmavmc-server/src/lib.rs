@@ -19,7 +19,7 @@ mod bridge;
 pub mod cluster;
 pub mod config;
 pub mod control;
-pub mod ending;
+pub mod kill_vms;
 pub mod program;
 mod recover;
 pub mod serve;

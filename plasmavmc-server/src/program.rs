@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anstream::{AutoStream, ColorChoice};
 use anyhow::Context;
-use plasmavmc_host::agent::instance::Instance;
+use plasmavmc_host::agent::instance::HostInstance;
 use plasmavmc_store::task;
 use plasmavmc_types::InstanceNonce;
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,9 +20,9 @@ use crate::config::{Command, Config, ConfigError, LogSettings, RecoverFlags};
 use crate::{bridge, serve};
 
 /// The exit code for wrong settings, as in sysexits.
-const WRONG_SETTINGS: u8 = 78;
+const EX_CONFIG: u8 = 78;
 /// How long to wait for tasks that still run after a stop.
-const LEAVE_WITHIN: Duration = Duration::from_millis(100);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs until a signal stops it.
 pub fn main() -> ExitCode {
@@ -31,7 +31,7 @@ pub fn main() -> ExitCode {
         Err(ConfigError::CommandLine(error)) => error.exit(),
         Err(wrong) => {
             eprintln!("{wrong}");
-            return ExitCode::from(WRONG_SETTINGS);
+            return ExitCode::from(EX_CONFIG);
         }
     };
     if config.check_config {
@@ -40,12 +40,14 @@ pub fn main() -> ExitCode {
     }
     log_to_stderr(&config.log);
     let outcome = match &config.command {
-        Some(Command::Recover(how)) => recover(&config, how),
+        Some(Command::Recover(flags)) => recover(&config, flags),
         Some(Command::EndVms) => end_vms(&config),
         Some(Command::TakeOver { instance }) => take_over(&config, *instance),
-        Some(Command::SetupBridge { card, dry_run }) => change(bridge::set_up(&config, card.as_ref(), *dry_run)),
-        Some(Command::RemoveBridge { dry_run }) => change(bridge::remove(&config, *dry_run)),
-        Some(Command::UndoBridge { directory }) => change(bridge::watch(directory)),
+        Some(Command::SetupBridge { card, dry_run }) => {
+            run_bridge_command(bridge::set_up(&config, card.as_ref(), *dry_run))
+        }
+        Some(Command::RemoveBridge { dry_run }) => run_bridge_command(bridge::remove(&config, *dry_run)),
+        Some(Command::UndoBridge { directory }) => run_bridge_command(bridge::run_rollback_watcher(directory)),
         None => run(config),
     };
     match outcome {
@@ -68,17 +70,17 @@ fn run(config: Config) -> anyhow::Result<()> {
         task::spawn(stop_on_signal(stop.clone())?);
         Ok(serve::run(config, stop).await?)
     });
-    runtime.shutdown_timeout(LEAVE_WITHIN);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     outcome
 }
 
-fn recover(config: &Config, how: &RecoverFlags) -> anyhow::Result<()> {
+fn recover(config: &Config, flags: &RecoverFlags) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("failed to start threads")?;
-    let outcome = runtime.block_on(crate::recover::recover(config, how));
-    runtime.shutdown_timeout(LEAVE_WITHIN);
+    let outcome = runtime.block_on(crate::recover::recover(config, flags));
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(outcome?)
 }
 
@@ -87,7 +89,7 @@ fn end_vms(config: &Config) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("failed to start threads")?;
-    match runtime.block_on(crate::ending::end_vms(&config.directories.guard))? {
+    match runtime.block_on(crate::kill_vms::kill_all(&config.directories.guard))? {
         0 => tracing::info!("no QEMU processes were running"),
         ended => tracing::warn!("killed {ended} VM(s) that had not powered off"),
     }
@@ -95,7 +97,7 @@ fn end_vms(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Changes the network of this host.
-fn change(work: impl Future<Output = Result<(), BridgeError>>) -> anyhow::Result<()> {
+fn run_bridge_command(work: impl Future<Output = Result<(), BridgeError>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -104,7 +106,7 @@ fn change(work: impl Future<Output = Result<(), BridgeError>>) -> anyhow::Result
 }
 
 fn take_over(config: &Config, instance: InstanceNonce) -> anyhow::Result<()> {
-    Instance::note_over(&config.directories.instance, instance)?;
+    HostInstance::mark_retired(&config.directories.instance, instance)?;
     tracing::info!("instance {instance} is marked as replaced: restart the server to complete the takeover");
     Ok(())
 }
@@ -124,9 +126,9 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output 
 
 /// Writes each message as one line. Text from a caller may contain line breaks, and must not look like a log message of
 /// its own.
-struct OneLine<W>(W);
+struct SingleLineWriter<W>(W);
 
-impl<W: Write> Write for OneLine<W> {
+impl<W: Write> Write for SingleLineWriter<W> {
     /// Each call gets whole messages.
     fn write(&mut self, message: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(message);
@@ -145,7 +147,7 @@ fn log_to_stderr(log: &LogSettings) {
     let filter = tracing_subscriber::EnvFilter::new(&log.filter);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| OneLine(io::stderr()));
+        .with_writer(|| SingleLineWriter(io::stderr()));
     if log.json {
         builder.json().flatten_event(true).init();
     } else {
@@ -165,7 +167,7 @@ mod tests {
     fn a_message_is_one_line_whatever_is_in_it() {
         let mut log = tempfile::tempfile().unwrap();
         let writer = log.try_clone().unwrap();
-        let subscriber = tracing_subscriber::fmt().with_writer(move || OneLine(writer.try_clone().unwrap()));
+        let subscriber = tracing_subscriber::fmt().with_writer(move || SingleLineWriter(writer.try_clone().unwrap()));
         tracing::subscriber::with_default(subscriber.finish(), || {
             tracing::info!(name = %"web\r\nERROR all is lost", "no VM\nERROR all is lost");
         });

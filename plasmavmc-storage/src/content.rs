@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
-use plasmavmc_kvm::argv::{Layer, Placed};
+use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 use tokio::process::Command;
 
 use crate::map::Extent;
-use crate::replicas::{ReplicaError, Served, StorageDaemon};
+use crate::replicas::{LocalExport, ReplicaError, StorageDaemon};
 use crate::{map, replicas};
 
 /// Disks are read in blocks of this size, which begin at its multiples.
@@ -27,45 +27,45 @@ pub fn is_zero(data: &[u8]) -> bool {
 
 /// The programs that read and write disks.
 #[derive(Debug, Clone)]
-pub struct Programs {
+pub struct DiskTools {
     pub qemu_img: QemuImg,
     pub daemon: StorageDaemon,
 }
 
 /// A disk whose files do not change.
 #[derive(Debug)]
-pub struct Reader {
-    served: Served,
+pub struct DiskReader {
+    export: LocalExport,
     path: PathBuf,
     blocks: BTreeSet<u64>,
 }
 
 /// A new disk.
 #[derive(Debug)]
-pub struct Writer {
-    served: Served,
+pub struct DiskWriter {
+    export: LocalExport,
     path: PathBuf,
     /// Blocks in which the disk's image has data, and that were not written yet.
     inherited: BTreeSet<u64>,
 }
 
-impl Programs {
+impl DiskTools {
     /// Also returns the starts of the blocks that have data; with `newest`, of those that so many of the newest layers have.
     async fn open(
         &self,
         disk: &Disk,
-        placed: &Placed,
+        placed: &VmResources,
         newest: Option<usize>,
-    ) -> Result<(Served, PathBuf, BTreeSet<u64>), ReplicaError> {
+    ) -> Result<(LocalExport, PathBuf, BTreeSet<u64>), ReplicaError> {
         let field = format!("disks[{}]", disk.name);
         let path = placed.resolve(&field, &disk.location)?.0.to_owned();
         let name = VerifiedDisk::check(disk, placed).await?.qemu_img_name()?;
         let passes = |extent: &Extent| newest.map_or(!extent.zero, |newest| extent.depth < newest);
         let mapped = map::blocks(Command::new(self.qemu_img.program()), &name, BLOCK_BYTES, passes).await;
         let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
-        let served = self.daemon.serve(disk, placed, !disk.read_only).await?;
-        match served.content.size_bytes == size_bytes {
-            true => Ok((served, path, blocks)),
+        let export = self.daemon.serve(disk, placed, !disk.read_only).await?;
+        match export.nbd.size_bytes == size_bytes {
+            true => Ok((export, path, blocks)),
             false => Err(ReplicaError::io("read", &path)(io::Error::other(
                 "the file size changed",
             ))),
@@ -73,27 +73,32 @@ impl Programs {
     }
 
     /// Opens sealed layers. `newest`: only what so many of the newest ones have changed is of interest.
-    pub async fn read(&self, disk: &Disk, placed: &Placed, newest: Option<usize>) -> Result<Reader, ReplicaError> {
+    pub async fn read(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        newest: Option<usize>,
+    ) -> Result<DiskReader, ReplicaError> {
         let disk = Disk {
             read_only: true,
             ..disk.clone()
         };
-        let (served, path, blocks) = self.open(&disk, placed, newest).await?;
-        Ok(Reader { served, path, blocks })
+        let (export, path, blocks) = self.open(&disk, placed, newest).await?;
+        Ok(DiskReader { export, path, blocks })
     }
 
     /// By how much a sealed layer grows when the one above is merged into it: by the clusters that it does not have yet.
     pub async fn merge_growth_bytes(
         &self,
         disk: &Disk,
-        placed: &Placed,
-        [upper, lower]: [&Layer; 2],
+        placed: &VmResources,
+        [upper, lower]: [&VolumeLayer; 2],
     ) -> Result<u64, ReplicaError> {
         let alone = &Disk {
             backing: Vec::new(),
             ..disk.clone()
         };
-        let clusters = async |layer: &Layer| {
+        let clusters = async |layer: &VolumeLayer| {
             let placed = placed.with_files(&disk.location, &layer.path, std::slice::from_ref(layer));
             let name = VerifiedDisk::check(alone, &placed).await?.qemu_img_name()?;
             let mapped = map::blocks(
@@ -112,7 +117,7 @@ impl Programs {
     }
 
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
-    pub async fn create(&self, disk: &Disk, placed: &Placed) -> Result<Writer, ReplicaError> {
+    pub async fn create(&self, disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
         replicas::create(&self.qemu_img, disk, placed).await?;
         let disk = Disk {
             // With the guest's own mode, a flush may do nothing, or every write may wait for one.
@@ -125,9 +130,9 @@ impl Programs {
             discard: DiskDiscard::Unmap,
             ..disk.clone()
         };
-        let (served, path, inherited) = self.open(&disk, placed, None).await?;
-        Ok(Writer {
-            served,
+        let (export, path, inherited) = self.open(&disk, placed, None).await?;
+        Ok(DiskWriter {
+            export,
             path,
             inherited,
         })
@@ -138,13 +143,13 @@ fn block_length(size_bytes: u64, start: u64) -> usize {
     size_bytes.saturating_sub(start).min(BLOCK_BYTES) as usize
 }
 
-impl Reader {
+impl DiskReader {
     pub fn size_bytes(&self) -> u64 {
-        self.served.content.size_bytes
+        self.export.nbd.size_bytes
     }
 
     /// How much is left to read.
-    pub fn left_bytes(&self) -> u64 {
+    pub fn remaining_bytes(&self) -> u64 {
         let lengths = self
             .blocks
             .iter()
@@ -158,18 +163,18 @@ impl Reader {
             return Ok(None);
         };
         let mut block = vec![0; block_length(self.size_bytes(), start)];
-        let read = self.served.content.read(start, &mut block).await;
+        let read = self.export.nbd.read(start, &mut block).await;
         read.map_err(ReplicaError::io("read", &self.path))?;
         Ok(Some((start, block)))
     }
 }
 
-impl Writer {
+impl DiskWriter {
     /// Writes only the clusters that differ, so the disk stays thin, and shares what it can with its image. A disk that
     /// has an image is written in whole blocks.
     pub async fn write(&mut self, start: u64, data: &[u8]) -> Result<(), ReplicaError> {
         self.inherited.remove(&start);
-        let disk = &mut self.served.content;
+        let disk = &mut self.export.nbd;
         let written = async {
             if start.saturating_add(data.len() as u64) > disk.size_bytes {
                 return Err(io::Error::other("the data extends beyond the end of the disk"));
@@ -194,12 +199,12 @@ impl Writer {
     /// Returns once everything is on the storage, and the file is closed.
     pub async fn finish(mut self) -> Result<(), ReplicaError> {
         while let Some(start) = self.inherited.first().copied() {
-            let zeros = vec![0; block_length(self.served.content.size_bytes, start)];
+            let zeros = vec![0; block_length(self.export.nbd.size_bytes, start)];
             self.write(start, &zeros).await?;
         }
-        let flushed = self.served.content.flush().await;
+        let flushed = self.export.nbd.flush().await;
         flushed.map_err(ReplicaError::io("write", &self.path))?;
-        self.served.end().await;
+        self.export.stop().await;
         Ok(())
     }
 }

@@ -13,10 +13,10 @@
 
 pub mod backups;
 pub mod catalogue;
-mod confined;
 pub mod content;
 pub mod fetch;
 pub mod import;
 mod map;
 mod nbd;
 pub mod replicas;
+mod sandbox;

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::import::read_complaint;
+use crate::import::read_stderr;
 
 /// It reads the metadata of all layers.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -31,7 +31,7 @@ pub async fn blocks(
     mut qemu_img: Command,
     name: &str,
     block_bytes: u64,
-    passes: impl Fn(&Extent) -> bool,
+    matches: impl Fn(&Extent) -> bool,
 ) -> io::Result<(u64, BTreeSet<u64>)> {
     qemu_img
         .args(["map", "--output=json", "--force-share", name])
@@ -51,14 +51,14 @@ pub async fn blocks(
                 return Err(io::Error::other("the qemu-img map does not cover the whole disk"));
             }
             end += extent.length;
-            if passes(&extent) {
+            if matches(&extent) {
                 blocks.extend((extent.start - extent.start % block_bytes..end).step_by(block_bytes as usize));
             }
         }
-        let complaint = read_complaint(child.stderr.take()).await?;
+        let stderr = read_stderr(child.stderr.take()).await?;
         match child.wait().await?.success() {
             true => Ok((end, blocks)),
-            false => Err(io::Error::other(complaint)),
+            false => Err(io::Error::other(stderr)),
         }
     };
     timeout(MAP_TIMEOUT, mapped).await?

@@ -8,41 +8,41 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 /// Storage that takes longer for one request hangs.
-const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A flush may have to write gigabytes.
-const FLUSH_WITHIN: Duration = Duration::from_secs(900);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
 
-const GREETING: u64 = u64::from_be_bytes(*b"NBDMAGIC");
-const OPTION: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
+const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 /// The current form of the protocol, and no padding.
 const FLAGS: u32 = 3;
 const EXPORT_NAME: u32 = 1;
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const REPLY_MAGIC: u32 = 0x6744_6698;
 const READ: u32 = 0;
 const WRITE: u32 = 1;
 const FLUSH: u32 = 3;
 
 #[derive(Debug)]
-pub struct Nbd {
+pub struct NbdClient {
     stream: UnixStream,
     pub size_bytes: u64,
 }
 
-async fn in_time<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let done = timeout(within, work).await;
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let done = timeout(limit, work).await;
     done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-impl Nbd {
+impl NbdClient {
     pub async fn open(mut stream: UnixStream, export: &str) -> io::Result<Self> {
-        in_time(REQUEST_WITHIN, async {
-            if (stream.read_u64().await?, stream.read_u64().await?) != (GREETING, OPTION) {
+        with_timeout(REQUEST_TIMEOUT, async {
+            if (stream.read_u64().await?, stream.read_u64().await?) != (NBD_MAGIC, OPTION_MAGIC) {
                 return Err(io::Error::other("the peer is not an NBD server"));
             }
             stream.read_u16().await?;
             let mut request = FLAGS.to_be_bytes().to_vec();
-            request.extend(OPTION.to_be_bytes());
+            request.extend(OPTION_MAGIC.to_be_bytes());
             request.extend(EXPORT_NAME.to_be_bytes());
             request.extend((export.len() as u32).to_be_bytes());
             request.extend(export.as_bytes());
@@ -55,23 +55,23 @@ impl Nbd {
     }
 
     pub async fn read(&mut self, start: u64, part: &mut [u8]) -> io::Result<()> {
-        in_time(REQUEST_WITHIN, async {
-            self.ask(READ, start, part.len(), &[]).await?;
+        with_timeout(REQUEST_TIMEOUT, async {
+            self.request(READ, start, part.len(), &[]).await?;
             self.stream.read_exact(part).await.map(drop)
         })
         .await
     }
 
     pub async fn write(&mut self, start: u64, part: &[u8]) -> io::Result<()> {
-        in_time(REQUEST_WITHIN, self.ask(WRITE, start, part.len(), part)).await
+        with_timeout(REQUEST_TIMEOUT, self.request(WRITE, start, part.len(), part)).await
     }
 
     pub async fn flush(&mut self) -> io::Result<()> {
-        in_time(FLUSH_WITHIN, self.ask(FLUSH, 0, 0, &[])).await
+        with_timeout(FLUSH_TIMEOUT, self.request(FLUSH, 0, 0, &[])).await
     }
 
-    async fn ask(&mut self, command: u32, start: u64, length: usize, data: &[u8]) -> io::Result<()> {
-        let mut request = REQUEST.to_be_bytes().to_vec();
+    async fn request(&mut self, command: u32, start: u64, length: usize, data: &[u8]) -> io::Result<()> {
+        let mut request = REQUEST_MAGIC.to_be_bytes().to_vec();
         request.extend(command.to_be_bytes());
         // It comes back with the reply.
         request.extend(start.to_be_bytes());
@@ -86,7 +86,9 @@ impl Nbd {
             stream.read_u64().await?,
         );
         match error {
-            _ if (reply, from) != (REPLY, start) => Err(io::Error::other("the NBD reply does not match any request")),
+            _ if (reply, from) != (REPLY_MAGIC, start) => {
+                Err(io::Error::other("the NBD reply does not match any request"))
+            }
             0 => Ok(()),
             error => Err(io::Error::from_raw_os_error(error.cast_signed())),
         }

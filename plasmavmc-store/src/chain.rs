@@ -1,7 +1,7 @@
 //! An error with its causes, in one line.
 
 /// An error with its causes.
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {

@@ -8,13 +8,13 @@ use std::time::Duration;
 use chainfire::kv::{Consistency, Kv, KvError};
 use futures::future::BoxFuture;
 use plasmavmc_core::stored::Key;
-use plasmavmc_core::transaction::{Outcome, Transaction};
-use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::transaction::{CommitOutcome, Transaction};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use tokio::time::Instant;
 
 use crate::cache::{Cache, CacheError};
 use crate::failpoint;
-use crate::write::{WriteError, commit, row};
+use crate::write::{WriteError, commit, kv_key};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a change is decided while others change the same keys.
@@ -39,10 +39,10 @@ pub enum StoreError {
 pub struct Store {
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
-    failpoint: Option<failpoint::Step>,
+    failpoint: Option<failpoint::Failpoint>,
 }
 
-type Decide<'a> = dyn FnMut(&ClusterView, &Heard) -> Option<Transaction> + Send + 'a;
+type DecideFn<'a> = dyn FnMut(&ClusterView, &HeartbeatAges) -> Option<Transaction> + Send + 'a;
 
 impl Store {
     pub fn new(kv: Arc<dyn Kv>, cache: Cache) -> Self {
@@ -54,7 +54,7 @@ impl Store {
     }
 
     /// Returns a handle whose commits pass this failpoint.
-    pub fn with_failpoint(&self, failpoint: failpoint::Step) -> Self {
+    pub fn with_failpoint(&self, failpoint: failpoint::Failpoint) -> Self {
         Self {
             failpoint: Some(failpoint),
             ..self.clone()
@@ -63,13 +63,13 @@ impl Store {
 
     /// Waits until the cache shows everything that was acknowledged before this call.
     pub async fn catch_up(&self) -> Result<(), StoreError> {
-        let answer = self.kv.get(row(&Key::CONFIG), Consistency::Linearizable).await;
-        self.reached(answer.map_err(WriteError::Kv)?.revision).await
+        let answer = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable).await;
+        self.wait_for_revision(answer.map_err(WriteError::Kv)?.revision).await
     }
 
     /// Waits until the cache shows this revision.
-    pub async fn reached(&self, revision: u64) -> Result<(), StoreError> {
-        let reached = self.cache.reached(revision, CATCH_UP_TIMEOUT).await;
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<(), StoreError> {
+        let reached = self.cache.wait_for_revision(revision, CATCH_UP_TIMEOUT).await;
         reached.map_err(|error| match error {
             CacheError::Stopped => StoreError::Stopping,
             _ => StoreError::Behind(CATCH_UP_TIMEOUT),
@@ -95,21 +95,26 @@ impl Store {
     /// `decide` runs while the cache is locked, so it must not read the cache itself.
     pub async fn change<T: Send, E: From<StoreError> + Send>(
         &self,
-        mut decide: impl FnMut(&ClusterView, &Heard) -> Result<(Option<Transaction>, T), E> + Send,
+        mut decide: impl FnMut(&ClusterView, &HeartbeatAges) -> Result<(Option<Transaction>, T), E> + Send,
     ) -> Result<T, E> {
         let mut last = None;
-        let mut erased = |view: &ClusterView, heard: &Heard| last.insert(decide(view, heard)).as_mut().ok()?.0.take();
+        let mut erased = |view: &ClusterView, heartbeat_ages: &HeartbeatAges| {
+            last.insert(decide(view, heartbeat_ages)).as_mut().ok()?.0.take()
+        };
         self.retry(&mut erased).await?;
         last.expect("a change succeeds only after a decision")
             .map(|(_, value)| value)
     }
 
     /// Not generic, so that it is compiled once and not for every caller.
-    fn retry<'a>(&'a self, decide: &'a mut Decide<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
+    fn retry<'a>(&'a self, decide: &'a mut DecideFn<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             for _ in 0..MAX_ATTEMPTS {
                 self.catch_up().await?;
-                let Some(write) = self.cache.look(Instant::now(), |view, heard| decide(view, &heard)) else {
+                let Some(write) = self
+                    .cache
+                    .read_with_heartbeats(Instant::now(), |view, heartbeat_ages| decide(view, &heartbeat_ages))
+                else {
                     return Ok(());
                 };
                 let sent = commit(&*self.kv, write.clone());
@@ -118,13 +123,15 @@ impl Store {
                     None => sent.await,
                 };
                 match answer {
-                    Ok(committed) => return self.reached(committed.revision).await,
-                    Err(WriteError::Raced) => {}
-                    Err(unknown @ WriteError::Kv(KvError::OutcomeUnknown { .. })) => match self.settle(&write).await {
-                        Outcome::Committed => return Ok(()),
-                        Outcome::Conflict => {}
-                        Outcome::NotYet | Outcome::Unknown => return Err(unknown.into()),
-                    },
+                    Ok(committed) => return self.wait_for_revision(committed.revision).await,
+                    Err(WriteError::Conflict) => {}
+                    Err(unknown @ WriteError::Kv(KvError::OutcomeUnknown { .. })) => {
+                        match self.resolve_outcome(&write).await {
+                            CommitOutcome::Committed => return Ok(()),
+                            CommitOutcome::Conflict => {}
+                            CommitOutcome::Pending | CommitOutcome::Unknown => return Err(unknown.into()),
+                        }
+                    }
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -134,19 +141,19 @@ impl Store {
 
     /// Finds out what became of a transaction whose answer was lost. One that has not arrived is sent again unchanged:
     /// it compares what it writes, so only one of the copies can commit.
-    async fn settle(&self, write: &Transaction) -> Outcome {
+    async fn resolve_outcome(&self, write: &Transaction) -> CommitOutcome {
         let mut resends = 0..MAX_RESENDS;
         while self.catch_up().await.is_ok() {
             match self.cache.read(|view| write.outcome_in(view)) {
-                Outcome::NotYet if resends.next().is_some() => {}
+                CommitOutcome::Pending if resends.next().is_some() => {}
                 outcome => return outcome,
             }
             if let Ok(committed) = commit(&*self.kv, write.clone()).await
-                && self.reached(committed.revision).await.is_ok()
+                && self.wait_for_revision(committed.revision).await.is_ok()
             {
-                return Outcome::Committed;
+                return CommitOutcome::Committed;
             }
         }
-        Outcome::Unknown
+        CommitOutcome::Unknown
     }
 }

@@ -29,7 +29,7 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 /// A time of the wall clock, for people.
-pub fn time_text(wall_ms: u64) -> String {
+pub fn format_time(wall_ms: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(wall_ms);
     humantime::format_rfc3339_seconds(time).to_string()
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use chainfire::kv::{Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Txn, TxnAnswer, WatchStream};
+use chainfire::kv::{Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Txn, TxnResult, WatchStream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -17,11 +17,11 @@ const WEIGHT: u64 = 16;
 pub struct CommitLatency {
     average_us: AtomicU64,
     /// Why the last commit was refused, if the disk was full.
-    full_disk: Mutex<Option<KvError>>,
+    disk_full_error: Mutex<Option<KvError>>,
 }
 
 impl CommitLatency {
-    fn note(&self, took: Duration) {
+    fn record(&self, took: Duration) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let next = |average: u64| match average {
             0 => took_us,
@@ -34,8 +34,8 @@ impl CommitLatency {
     }
 
     /// Why nothing can be written although there is a quorum.
-    pub fn full_disk(&self) -> Option<KvError> {
-        self.full_disk.lock().clone()
+    pub fn disk_full_error(&self) -> Option<KvError> {
+        self.disk_full_error.lock().clone()
     }
 
     /// 0 until the first commit.
@@ -59,23 +59,23 @@ impl TimedKv {
 
 #[async_trait]
 impl Kv for TimedKv {
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
         self.inner.get(key, consistency).await
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         self.inner.range(query).await
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         let sent = Instant::now();
         let answer = self.inner.txn(txn).await;
-        *self.latency.full_disk.lock() = match &answer {
+        *self.latency.disk_full_error.lock() = match &answer {
             Err(error @ KvError::DiskFull { .. }) => Some(error.clone()),
             _ => None,
         };
         if answer.is_ok() {
-            self.latency.note(sent.elapsed());
+            self.latency.record(sent.elapsed());
         }
         answer
     }
@@ -90,20 +90,20 @@ mod tests {
     use chainfire::kv::memory::MemoryKv;
 
     use super::*;
-    use crate::link::Link;
+    use crate::link::FaultyLink;
 
     #[tokio::test]
     async fn a_full_disk_is_known_until_there_is_room() {
-        let (link, latency) = (Arc::new(Link::to(Arc::new(MemoryKv::default()))), Arc::default());
+        let (link, latency) = (Arc::new(FaultyLink::new(Arc::new(MemoryKv::default()))), Arc::default());
         let kv = TimedKv::new(Arc::clone(&link) as Arc<dyn Kv>, Arc::clone(&latency));
         let full = KvError::DiskFull {
             reason: "no room".to_owned(),
         };
         link.set_down(Some(full.clone()));
         assert!(kv.txn(Txn::default()).await.is_err());
-        assert_eq!(latency.full_disk(), Some(full));
+        assert_eq!(latency.disk_full_error(), Some(full));
         link.set_down(None);
         kv.txn(Txn::default()).await.unwrap();
-        assert_eq!(latency.full_disk(), None);
+        assert_eq!(latency.disk_full_error(), None);
     }
 }

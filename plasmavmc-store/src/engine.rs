@@ -15,9 +15,9 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations;
-use plasmavmc_core::operations::{Outcome, Takeover};
+use plasmavmc_core::operations::{OperationResult, Takeover};
 use plasmavmc_core::transaction::Transaction;
-use plasmavmc_core::view::{ClusterView, Heard, Stored};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_types::{HostId, Operation, OperationError, OperationId, OperationState, Progress};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -64,7 +64,7 @@ impl Engine {
     }
 
     /// Takes over the operations that fall to this host, until the server stops. `work` carries one out.
-    pub fn serve(&self, work: impl Fn(Running, Operation) -> BoxFuture<'static, ()> + Send + Sync + 'static) {
+    pub fn serve(&self, work: impl Fn(RunningOperation, Operation) -> BoxFuture<'static, ()> + Send + Sync + 'static) {
         let engine = self.clone();
         self.spawn(async move {
             let next = |view: &ClusterView| {
@@ -88,13 +88,16 @@ impl Engine {
     /// one if the request has been carried out before.
     pub async fn submit<E: From<StoreError> + Send>(
         &self,
-        mut admit: impl FnMut(&ClusterView, &Heard, OperationId) -> Result<(Option<Transaction>, OperationId), E> + Send,
+        mut admit: impl FnMut(&ClusterView, &HeartbeatAges, OperationId) -> Result<(Option<Transaction>, OperationId), E>
+        + Send,
     ) -> Result<OperationId, E> {
         let id = new_operation_id();
         // Without a quorum, callers fail here at the same time, and not one after the other.
         self.store.catch_up().await?;
         let _admission = self.admission.lock().await;
-        self.store.change(|view, heard| admit(view, heard, id)).await
+        self.store
+            .change(|view, heartbeat_ages| admit(view, heartbeat_ages, id))
+            .await
     }
 
     /// Stores an operation that the caller runs on this host, because it needs what only the caller has: a stream, an
@@ -102,7 +105,7 @@ impl Engine {
     pub async fn begin<E: From<StoreError> + Send>(
         &self,
         mut admit: impl FnMut(&ClusterView, OperationId) -> Result<Transaction, E> + Send,
-    ) -> Result<Running, E> {
+    ) -> Result<RunningOperation, E> {
         // Admission refuses the operation if there is still no session.
         let _ = timeout(SESSION_TIMEOUT, self.store.wait_for(|view| view.open_epoch(self.host))).await;
         let running = self.reserve(new_operation_id()).expect("a random id is new");
@@ -111,12 +114,12 @@ impl Engine {
         Ok(running)
     }
 
-    fn reserve(&self, id: OperationId) -> Option<Running> {
+    fn reserve(&self, id: OperationId) -> Option<RunningOperation> {
         let is_new = self.running.lock().insert(id);
-        is_new.then(|| Running {
+        is_new.then(|| RunningOperation {
             id,
             engine: self.clone(),
-            reporter: Reporter::default(),
+            reporter: ProgressReporter::default(),
             is_irrevocable: AtomicBool::new(false),
         })
     }
@@ -136,9 +139,9 @@ impl Engine {
 
 /// Reports the step and the progress of an operation, from any thread.
 #[derive(Debug, Clone, Default)]
-pub struct Reporter(watch::Sender<(String, Progress)>);
+pub struct ProgressReporter(watch::Sender<(String, Progress)>);
 
-impl Reporter {
+impl ProgressReporter {
     /// Begins a step. `total_bytes` is 0 if it is not known.
     pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
         self.0.send_replace((
@@ -161,20 +164,20 @@ impl Reporter {
 
 /// An operation that this process works on, until it is dropped.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningOperation {
     pub id: OperationId,
-    pub reporter: Reporter,
+    pub reporter: ProgressReporter,
     engine: Engine,
     is_irrevocable: AtomicBool,
 }
 
-impl Running {
+impl RunningOperation {
     /// Claims the operation, does its work, and ends the operation as the work ends.
-    pub async fn run(&self, work: impl Future<Output = Outcome> + Send) -> Outcome {
+    pub async fn run(&self, work: impl Future<Output = OperationResult> + Send) -> OperationResult {
         self.supervise(task::boxed(work)).await
     }
 
-    async fn supervise(&self, work: BoxFuture<'_, Outcome>) -> Outcome {
+    async fn supervise(&self, work: BoxFuture<'_, OperationResult>) -> OperationResult {
         self.persist(&|view| operations::claim(view, self.id, self.engine.host, wall_ms()))
             .await;
         let panicked = |_| {
@@ -203,7 +206,7 @@ impl Running {
     }
 
     /// From now on, a cancellation or the deadline does not drop the work. They still refuse a [`Self::commit`].
-    pub fn finish_anyway(&self) {
+    pub fn make_irrevocable(&self) {
         self.is_irrevocable.store(true, Ordering::Relaxed);
     }
 
@@ -212,7 +215,7 @@ impl Running {
         &self,
         decide: impl Fn(&ClusterView) -> Result<Transaction, E> + Send + Sync,
     ) -> Result<(), E> {
-        let guarded = |view: &ClusterView, _: &Heard| {
+        let guarded = |view: &ClusterView, _: &HeartbeatAges| {
             let guard = operations::guard(view, self.id, self.engine.host, wall_ms())?;
             Ok((Some(decide(view)?.and(guard)), ()))
         };
@@ -235,7 +238,7 @@ impl Running {
 
     /// The record of the operation, while it is open and belongs to this host.
     pub fn stored<'a>(&self, view: &'a ClusterView) -> Result<&'a Stored<Operation>, OperationError> {
-        operations::owned(view, self.id, self.engine.host)
+        operations::get_owned(view, self.id, self.engine.host)
     }
 
     /// Changes the record of the operation, if this host still owns it. `edit` may be applied more than once.
@@ -249,7 +252,7 @@ impl Running {
         .await;
     }
 
-    async fn finish(&self, outcome: &Outcome) {
+    async fn finish(&self, outcome: &OperationResult) {
         self.persist(&|view| Some(operations::finish(view, self.stored(view).ok()?, outcome, wall_ms())))
             .await;
     }
@@ -285,7 +288,7 @@ impl Running {
                 self.update(|operation| {
                     *operation = Operation {
                         progress,
-                        ..operation.moved(OperationState::Running, &step, wall_ms())
+                        ..operation.with_state(OperationState::Running, &step, wall_ms())
                     };
                 })
                 .await;
@@ -296,7 +299,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningOperation {
     fn drop(&mut self) {
         self.engine.running.lock().remove(&self.id);
     }

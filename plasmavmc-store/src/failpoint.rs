@@ -1,6 +1,6 @@
 //! Failpoints: places where a test kills this process, to check that nothing is lost, whatever was half done.
 //!
-//! Every write to the store, every action on a QEMU, and every image that appears in a pool or is removed is a [`Step`]
+//! Every write to the store, every action on a QEMU, and every image that appears in a pool or is removed is a [`Failpoint`]
 //! with a failpoint before and one after it. An armed failpoint ends the process with SIGKILL when it is reached for
 //! the given time: no destructor runs, no buffer is written. `plasmavmc-server` arms none and has no way to do so; a
 //! test program that is otherwise identical does ([`arm`]).
@@ -14,7 +14,7 @@ use plasmavmc_core::plan::ControlKind;
 
 /// An action that may be interrupted before it begins or after it is done.
 #[derive(Debug, Clone, Copy)]
-pub struct Step {
+pub struct Failpoint {
     before: &'static str,
     after: &'static str,
 }
@@ -23,7 +23,7 @@ macro_rules! steps {
     ($($constant:ident = $name:literal: $what:literal;)*) => {
         $(
             #[doc = $what]
-            pub const $constant: Step = Step { before: concat!($name, "-before"), after: concat!($name, "-after") };
+            pub const $constant: Failpoint = Failpoint { before: concat!($name, "-before"), after: concat!($name, "-after") };
         )*
 
         /// The names of all failpoints.
@@ -73,7 +73,7 @@ steps! {
     CLEAN = "clean": "The file of a dropped image is removed.";
 }
 
-impl Step {
+impl Failpoint {
     /// Runs `work`, with a failpoint before and one after it.
     pub async fn around<T>(self, work: impl Future<Output = T>) -> T {
         hit(self.before);
@@ -92,46 +92,46 @@ impl Step {
 }
 
 /// The step of a controller action. Garbage collection has none, since nothing needs what it deletes.
-pub fn of_control(kind: ControlKind) -> Option<Step> {
+pub fn for_control_action(kind: ControlKind) -> Option<Failpoint> {
     match kind {
         ControlKind::Fence => Some(FENCE),
         ControlKind::Failover => Some(FAILOVER),
-        ControlKind::Place | ControlKind::Replace | ControlKind::Retry | ControlKind::Copies => Some(PLACE),
-        ControlKind::Forget => Some(FORGET),
+        ControlKind::Place | ControlKind::Relocate | ControlKind::Retry | ControlKind::Replicas => Some(PLACE),
+        ControlKind::Purge => Some(FORGET),
         ControlKind::FinishOperation => Some(FINISH),
-        ControlKind::NoteWaiting => Some(WAIT),
+        ControlKind::RecordWaiting => Some(WAIT),
         ControlKind::Drain | ControlKind::Balance | ControlKind::CollectGarbage => None,
     }
 }
 
 /// A failpoint, and the hit at which it kills.
 #[derive(Debug, PartialEq, Eq)]
-struct Armed {
+struct ArmedFailpoint {
     name: &'static str,
-    at: u64,
+    kill_at_hit: u64,
 }
 
-static ARMED: OnceLock<Armed> = OnceLock::new();
+static ARMED: OnceLock<ArmedFailpoint> = OnceLock::new();
 static HITS: AtomicU64 = AtomicU64::new(0);
 
 /// Arms a failpoint: `claim-after:3` kills at the third hit, `claim-after` at the first. Returns false if there is no
 /// such failpoint, or another one is armed.
 pub fn arm(text: &str) -> bool {
-    read(text).is_some_and(|armed| ARMED.set(armed).is_ok())
+    parse(text).is_some_and(|armed| ARMED.set(armed).is_ok())
 }
 
-fn read(text: &str) -> Option<Armed> {
+fn parse(text: &str) -> Option<ArmedFailpoint> {
     let (name, at) = text.split_once(':').unwrap_or((text, "1"));
     let name = NAMES.iter().find(|known| **known == name)?;
-    Some(Armed {
+    Some(ArmedFailpoint {
         name,
-        at: at.parse().ok()?,
+        kill_at_hit: at.parse().ok()?,
     })
 }
 
 fn hit(name: &'static str) {
     let Some(armed) = ARMED.get() else { return };
-    if armed.name == name && HITS.fetch_add(1, Ordering::SeqCst) + 1 == armed.at {
+    if armed.name == name && HITS.fetch_add(1, Ordering::SeqCst) + 1 == armed.kill_at_hit {
         // Nothing runs after this: a process may always signal itself.
         let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     }
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn a_place_is_named_with_the_time_at_which_it_kills() {
         let check = |text, expected: Option<(&'static str, u64)>| {
-            let expected = expected.map(|(name, at)| Armed { name, at });
-            assert_eq!(read(text), expected, "{text}");
+            let expected = expected.map(|(name, kill_at_hit)| ArmedFailpoint { name, kill_at_hit });
+            assert_eq!(parse(text), expected, "{text}");
         };
         check("claim-after:3", Some(("claim-after", 3)));
         check("launch-before", Some(("launch-before", 1)));

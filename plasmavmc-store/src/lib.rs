@@ -6,7 +6,7 @@
 //!   cache    everything stored, followed live: the input of all decisions and answers
 //!   engine   runs the operations of this host
 //!   commits  how long transactions take
-//!   newer    keeps what newer versions have stored, and writes nothing into a format it does not know
+//!   compat   keeps what newer versions have stored, and writes nothing into a format it does not know
 //! ```
 //! Must never: write a value without comparing the revision that the decision was based on, guess the meaning of bytes
 //! it cannot read, or keep a second source of truth beside the store.
@@ -18,31 +18,31 @@ pub mod chain;
 mod change;
 pub mod clock;
 mod commits;
+mod compat;
 mod engine;
 pub mod failpoint;
 #[cfg(any(test, feature = "testing"))]
 pub mod link;
-mod newer;
 pub mod peers;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 pub mod task;
 pub mod write;
 
-pub use cache::{Cache, CacheError, Change, Changes, ChangesError, Figures, Unreadable};
+pub use cache::{Cache, CacheChange, CacheError, CacheStats, ChangeStream, ChangeStreamError, UnreadableEntry};
 pub use change::{Store, StoreError};
 pub use commits::{CommitLatency, TimedKv};
-pub use engine::{Engine, Reporter, Running, new_operation_id};
-pub use newer::KeepsNewer;
+pub use compat::ForwardCompatKv;
+pub use engine::{Engine, ProgressReporter, RunningOperation, new_operation_id};
 pub use plasmavmc_core::stored::{
-    Alerts, AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, Key, KeyChange, KeyStep, Login,
-    LoginKind, LoginOwner, Mail, Request, TheCluster, Token, User,
+    Alerts, AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, JoinTokenRecord, Key,
+    KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, RequestRecord, SingletonId, User,
 };
 pub use plasmavmc_core::transaction::Transaction;
-pub use write::{Committed, WriteError, commit, commit_within, row};
+pub use write::{Committed, WriteError, commit, commit_with_timeout, kv_key};
 
 /// The prefix of all our keys.
-pub const ALL: &str = "/";
+pub const KEY_PREFIX: &str = "/";
 
 #[cfg(test)]
 mod tests;

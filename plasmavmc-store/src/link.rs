@@ -5,49 +5,49 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use chainfire::kv::memory::MemoryKv;
-use chainfire::kv::{Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Txn, TxnAnswer, WatchStream};
+use chainfire::kv::{Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Txn, TxnResult, WatchStream};
 use futures::StreamExt;
 use parking_lot::Mutex;
 
 /// What happens to a transaction.
 #[derive(Debug, Clone)]
-pub enum Fault {
+pub enum TxnFault {
     Refused(KvError),
     /// It is committed, but the response is lost.
-    AnswerLost,
+    ResponseLost,
     /// It is lost, and the caller does not know.
-    Lost,
+    RequestLost,
     /// Another transaction is committed first.
-    After(Txn),
+    PrecededBy(Txn),
 }
 
 #[derive(Debug)]
-pub struct Link {
+pub struct FaultyLink {
     store: Arc<MemoryKv>,
-    faults: Mutex<VecDeque<Fault>>,
+    faults: Mutex<VecDeque<TxnFault>>,
     /// The response to every call while the link is down.
     down: Mutex<Option<KvError>>,
     /// Increased when the link breaks: watches end.
-    breaks: tokio::sync::watch::Sender<u64>,
+    disconnect: tokio::sync::watch::Sender<u64>,
 }
 
-impl Link {
-    pub fn to(store: Arc<MemoryKv>) -> Self {
+impl FaultyLink {
+    pub fn new(store: Arc<MemoryKv>) -> Self {
         Self {
             store,
             faults: Mutex::default(),
             down: Mutex::default(),
-            breaks: tokio::sync::watch::Sender::new(0),
+            disconnect: tokio::sync::watch::Sender::new(0),
         }
     }
 
     /// Ends all watches.
-    pub fn breaks(&self) {
-        self.breaks.send_modify(|breaks| *breaks += 1);
+    pub fn disconnect(&self) {
+        self.disconnect.send_modify(|breaks| *breaks += 1);
     }
 
     /// Applies to the next transaction that has no fault yet.
-    pub fn next(&self, fault: Fault) {
+    pub fn inject(&self, fault: TxnFault) {
         self.faults.lock().push_back(fault);
     }
 
@@ -55,40 +55,40 @@ impl Link {
         *self.down.lock() = error;
     }
 
-    fn reach(&self) -> Result<(), KvError> {
+    fn check_up(&self) -> Result<(), KvError> {
         self.down.lock().clone().map_or(Ok(()), Err)
     }
 }
 
-fn unknown() -> KvError {
+fn outcome_unknown() -> KvError {
     let reason = "the link broke".to_owned();
     KvError::OutcomeUnknown { reason }
 }
 
 #[async_trait]
-impl Kv for Link {
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
-        self.reach()?;
+impl Kv for FaultyLink {
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
+        self.check_up()?;
         self.store.get(key, consistency).await
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
-        self.reach()?;
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
+        self.check_up()?;
         self.store.range(query).await
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
-        self.reach()?;
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
+        self.check_up()?;
         let fault = self.faults.lock().pop_front();
         match fault {
             None => self.store.txn(txn).await,
-            Some(Fault::Refused(error)) => Err(error),
-            Some(Fault::AnswerLost) => {
+            Some(TxnFault::Refused(error)) => Err(error),
+            Some(TxnFault::ResponseLost) => {
                 self.store.txn(txn).await?;
-                Err(unknown())
+                Err(outcome_unknown())
             }
-            Some(Fault::Lost) => Err(unknown()),
-            Some(Fault::After(other)) => {
+            Some(TxnFault::RequestLost) => Err(outcome_unknown()),
+            Some(TxnFault::PrecededBy(other)) => {
                 self.store.txn(other).await?;
                 self.store.txn(txn).await
             }
@@ -96,8 +96,8 @@ impl Kv for Link {
     }
 
     async fn watch(&self, prefix: Key, from: u64) -> Result<WatchStream, KvError> {
-        self.reach()?;
-        let mut breaks = self.breaks.subscribe();
+        self.check_up()?;
+        let mut breaks = self.disconnect.subscribe();
         let batches = self.store.watch(prefix, from).await?;
         let broken = async move { drop(breaks.changed().await) };
         Ok(batches.take_until(broken).boxed())

@@ -21,7 +21,7 @@ use tower::util::BoxCloneSyncService;
 use crate::task;
 
 /// A client of the service Node, of another server or of this one.
-pub type Server = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
+pub type NodeRpcClient = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
 
 /// The hosts that run VMs, with their addresses in the cluster.
 pub fn hosts(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
@@ -37,12 +37,12 @@ pub fn members(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &
 }
 
 /// Calls a server. `tls` shows it that this one belongs to the same cluster. If it answers with a stream, that may last
-/// longer than `within`.
-pub async fn ask<T, F>(
+/// longer than `call_timeout`.
+pub async fn call<T, F>(
     tls: &Arc<ClientConfig>,
     address: &Address,
-    within: Duration,
-    call: impl FnOnce(Server) -> F,
+    call_timeout: Duration,
+    call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<T, Status>
 where
     F: Future<Output = Result<Response<T>, Status>> + Send,
@@ -54,16 +54,16 @@ where
     let channel = transport::connect(address.as_str(), &options);
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     let service = channel.map_err(|error| Status::from_error(Box::new(error)));
-    answer(within, call(NodeClient::new(BoxCloneSyncService::new(service)))).await
+    await_response(call_timeout, call(NodeClient::new(BoxCloneSyncService::new(service)))).await
 }
 
 /// Calls the service Node of this server without the network, so it also works on a host that is cut off. The limits of
 /// `client` apply.
-pub async fn ask_locally<T, F>(
+pub async fn call_local<T, F>(
     node: &Routes,
     client: Option<SocketAddr>,
-    within: Duration,
-    call: impl FnOnce(Server) -> F,
+    call_timeout: Duration,
+    call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<T, Status>
 where
     F: Future<Output = Result<Response<T>, Status>> + Send,
@@ -76,8 +76,8 @@ where
         });
         node.clone().oneshot(request)
     });
-    answer(
-        within,
+    await_response(
+        call_timeout,
         call(NodeClient::new(BoxCloneSyncService::new(
             service.map_err(|never| -> Status { match never {} }),
         ))),
@@ -85,14 +85,14 @@ where
     .await
 }
 
-async fn answer<T>(
-    within: Duration,
+async fn await_response<T>(
+    call_timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>> + Send,
 ) -> Result<T, Status> {
-    match timeout(within, task::boxed(call)).await {
+    match timeout(call_timeout, task::boxed(call)).await {
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => {
-            let seconds = within.as_secs();
+            let seconds = call_timeout.as_secs();
             Err(Status::unavailable(format!("no response within {seconds} s")))
         }
     }

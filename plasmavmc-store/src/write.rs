@@ -21,7 +21,7 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_types::HeartbeatSequence;
 
 /// The default deadline of a commit. It is longer than the store's own deadlines.
-const COMMIT_WITHIN: Duration = Duration::from_secs(15);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A committed transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Committed {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     #[error("the data was modified concurrently: try again")]
-    Raced,
+    Conflict,
     #[error("internal error: {key} is written without a revision check")]
     Unguarded { key: Key },
     #[error(transparent)]
@@ -42,20 +42,24 @@ pub enum WriteError {
 }
 
 /// The key in the store's format.
-pub fn row(key: &Key) -> kv::Key {
+pub fn kv_key(key: &Key) -> kv::Key {
     kv::Key::from(key.to_string())
 }
 
 /// The future is boxed, so that the futures of its many callers do not contain it.
 pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<Committed, WriteError>> {
-    Box::pin(commit_within(kv, transaction, COMMIT_WITHIN))
+    Box::pin(commit_with_timeout(kv, transaction, COMMIT_TIMEOUT))
 }
 
-/// Commits, or reports after `within` that the outcome is unknown.
-pub async fn commit_within(kv: &dyn Kv, transaction: Transaction, within: Duration) -> Result<Committed, WriteError> {
-    let txn = txn_of(transaction)?;
-    let Ok(answer) = tokio::time::timeout(within, kv.txn(txn)).await else {
-        let reason = format!("the store did not respond within {} ms", within.as_millis());
+/// Commits, or reports after `timeout` that the outcome is unknown.
+pub async fn commit_with_timeout(
+    kv: &dyn Kv,
+    transaction: Transaction,
+    timeout: Duration,
+) -> Result<Committed, WriteError> {
+    let txn = build_txn(transaction)?;
+    let Ok(answer) = tokio::time::timeout(timeout, kv.txn(txn)).await else {
+        let reason = format!("the store did not respond within {} ms", timeout.as_millis());
         return Err(KvError::OutcomeUnknown { reason }.into());
     };
     let answer = answer?;
@@ -63,12 +67,12 @@ pub async fn commit_within(kv: &dyn Kv, transaction: Transaction, within: Durati
         true => Ok(Committed {
             revision: answer.revision,
         }),
-        false => Err(WriteError::Raced),
+        false => Err(WriteError::Conflict),
     }
 }
 
-fn txn_of(transaction: Transaction) -> Result<Txn, WriteError> {
-    if let Some(key) = transaction.unguarded().into_iter().next() {
+fn build_txn(transaction: Transaction) -> Result<Txn, WriteError> {
+    if let Some(key) = transaction.unguarded_keys().into_iter().next() {
         return Err(WriteError::Unguarded { key });
     }
     let Transaction {
@@ -87,16 +91,21 @@ fn txn_of(transaction: Transaction) -> Result<Txn, WriteError> {
         expects.insert(Key::Decision(id), 0);
         puts.push(Entry::Decision(id, decision));
     }
-    let is_as_seen = |(key, revision): (&Key, &Revision)| Compare::mod_revision(row(key), Relation::Equal, *revision);
+    let is_as_seen =
+        |(key, revision): (&Key, &Revision)| Compare::mod_revision(kv_key(key), Relation::Equal, *revision);
     let mut compares: Vec<Compare> = expects.iter().map(is_as_seen).collect();
     if let Some((host, heartbeat)) = heartbeat {
-        let key = row(&Key::Heartbeat(host));
-        compares.push(Compare::value(key, Relation::Less, beginning(heartbeat.sequence)));
+        let key = kv_key(&Key::Heartbeat(host));
+        compares.push(Compare::value(
+            key,
+            Relation::Less,
+            heartbeat_prefix(heartbeat.sequence),
+        ));
         puts.push(Entry::Heartbeat(host, heartbeat));
     }
-    let deletes = deletes.iter().map(|key| Op::Delete { key: row(key) });
+    let deletes = deletes.iter().map(|key| Op::Delete { key: kv_key(key) });
     let puts = puts.iter().map(|entry| Op::Put {
-        key: row(&entry.key()),
+        key: kv_key(&entry.key()),
         value: entry.encode().into(),
     });
     Ok(Txn {
@@ -107,7 +116,7 @@ fn txn_of(transaction: Transaction) -> Result<Txn, WriteError> {
 }
 
 /// The first bytes of a heartbeat. Those of earlier heartbeats compare as less.
-fn beginning(sequence: HeartbeatSequence) -> Vec<u8> {
+fn heartbeat_prefix(sequence: HeartbeatSequence) -> Vec<u8> {
     format!("{{\"sequence\":\"{}\"", String::from(sequence)).into_bytes()
 }
 

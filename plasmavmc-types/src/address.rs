@@ -7,7 +7,7 @@ use core::net::{Ipv4Addr, SocketAddrV6};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Invalid;
+use crate::ValidationError;
 
 /// `host:port`; the host is a name, an IPv4 address or an IPv6 address in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -21,10 +21,10 @@ impl Address {
 }
 
 impl FromStr for Address {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let refuse = |problem: &str| Err(Invalid::whole("address", format!("{text:?} {problem}")));
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
+        let refuse = |problem: &str| Err(ValidationError::new("address", format!("{text:?} {problem}")));
         let Some((host, port)) = text.rsplit_once(':') else {
             return refuse("has no port: expected host:port");
         };
@@ -57,9 +57,9 @@ fn is_dns_name(host: &str) -> bool {
 }
 
 impl TryFrom<String> for Address {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(text: String) -> Result<Self, Invalid> {
+    fn try_from(text: String) -> Result<Self, ValidationError> {
         text.parse()
     }
 }

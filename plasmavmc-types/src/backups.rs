@@ -22,7 +22,7 @@ pub struct Repository {
 
 impl Repository {
     /// The address without a password in it.
-    pub fn shown_url(&self) -> String {
+    pub fn redacted_url(&self) -> String {
         let split = self.url.split_once("://");
         let hidden = split.and_then(|(scheme, rest)| {
             let (login, host) = rest.rsplit_once('@')?;
@@ -34,7 +34,7 @@ impl Repository {
 
 impl fmt::Debug for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.shown_url())
+        f.pad(&self.redacted_url())
     }
 }
 
@@ -75,11 +75,12 @@ pub struct BackupPlan {
     /// A VM without a backup is not overdue before some time after this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at_ms: Option<u64>,
-    pub keep: Keep,
+    pub keep: Retention,
     /// How often the newest backup is booted. `None`: never.
     pub test_every_s: Option<NonZeroU64>,
     /// How many VMs each host works on at the same time.
-    pub at_once: NonZeroU32,
+    #[serde(rename = "at_once")]
+    pub parallel: NonZeroU32,
 }
 
 impl BackupPlan {
@@ -95,7 +96,7 @@ impl BackupPlan {
 
 /// How many backups of a VM stay: the newest ones, and the last one of so many days, weeks, months and years.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Keep {
+pub struct Retention {
     pub last: u32,
     pub daily: u32,
     pub weekly: u32,
@@ -103,8 +104,8 @@ pub struct Keep {
     pub yearly: u32,
 }
 
-impl Keep {
-    pub const USUAL: Self = Self {
+impl Retention {
+    pub const DEFAULT: Self = Self {
         last: 3,
         daily: 7,
         weekly: 4,
@@ -130,7 +131,7 @@ pub struct Backup {
 
 /// All of a backup but the content of its disks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Saved {
+pub struct BackupManifest {
     pub backup: Backup,
     pub sizes: BTreeMap<String, u64>,
     pub files: BTreeMap<String, Vec<u8>>,

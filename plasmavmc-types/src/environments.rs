@@ -13,7 +13,7 @@ pub struct Environment {
     #[serde(default)]
     pub objects: BTreeSet<EnvironmentObject>,
     #[serde(default)]
-    pub scripts: BTreeSet<DoneScript>,
+    pub scripts: BTreeSet<CompletedScript>,
     pub applied_at_ms: u64,
     /// Who applied it last.
     pub applied_by: String,
@@ -56,7 +56,7 @@ pub enum EnvironmentObject {
 
 /// A script that has succeeded in a guest, as it was then.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct DoneScript {
+pub struct CompletedScript {
     pub vm: VmId,
     pub name: ShortName,
     /// The hash of its text and its check, in hexadecimal digits.

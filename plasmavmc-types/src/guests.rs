@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::invalid::Checks;
+use crate::invalid::Validator;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct GuestFacts {
+pub struct ReportedGuestInfo {
     /// The addresses of its network cards, without those of its loopback and of networks within the guest.
     #[serde(default)]
     pub addresses: BTreeSet<IpAddr>,
@@ -17,7 +17,7 @@ pub struct GuestFacts {
     pub cloud_init_errors: Option<Vec<String>>,
 }
 
-impl GuestFacts {
+impl ReportedGuestInfo {
     pub const MAX_ADDRESSES: usize = 16;
     pub const MAX_ERRORS: usize = 8;
     pub const MAX_ERROR_BYTES: usize = 512;
@@ -27,7 +27,7 @@ impl GuestFacts {
         *self == Self::default()
     }
 
-    pub(crate) fn check(&self, checks: &mut Checks) {
+    pub(crate) fn check(&self, checks: &mut Validator) {
         let errors = self.cloud_init_errors.as_deref().unwrap_or_default();
         checks.require_at_most("guest.addresses", self.addresses.len(), Self::MAX_ADDRESSES);
         checks.require_at_most("guest.cloud_init_errors", errors.len(), Self::MAX_ERRORS);

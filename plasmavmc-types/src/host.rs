@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::address::Address;
-use crate::invalid::Checks;
+use crate::invalid::Validator;
 use crate::{
-    BootId, BridgeName, CardName, CpuModel, Epoch, HostId, HostName, InstanceNonce, Invalid, PoolId, PoolName, Timings,
+    BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, PoolId, PoolName, Timings,
+    ValidationError,
 };
 
 const MAX_ADDRESSES: usize = 8;
@@ -31,7 +32,7 @@ pub enum HostMode {
 /// What happens to the VMs of a host that is about to be switched off, after their guests have powered off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Leaving {
+pub enum DeparturePolicy {
     /// VMs that fit on other hosts start there. The rest wait for this host.
     Move,
     /// All VMs wait for this host.
@@ -43,7 +44,7 @@ pub enum Leaving {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
     pub instance: InstanceNonce,
-    pub leaving: Leaving,
+    pub leaving: DeparturePolicy,
     /// Deadline by the wall clock. VMs that still run then are killed.
     pub until_ms: u64,
     /// Until this time, guests go on, and the controller migrates them. It writes 0 once none is left that can move.
@@ -77,7 +78,7 @@ struct StoredHost {
 }
 
 impl HostRecord {
-    pub fn new(id: HostId, name: HostName, addresses: Vec<Address>) -> Result<Self, Invalid> {
+    pub fn new(id: HostId, name: HostName, addresses: Vec<Address>) -> Result<Self, ValidationError> {
         StoredHost {
             id,
             name,
@@ -125,12 +126,12 @@ impl HostRecord {
     }
 
     /// How many running VMs the controller migrates away at a time while the host is drained. 0: they stay.
-    pub fn migrations(&self) -> u8 {
+    pub fn parallel_migrations(&self) -> u8 {
         self.0.migrations
     }
 
     #[must_use]
-    pub fn with_migrations(mut self, migrations: u8) -> Self {
+    pub fn with_parallel_migrations(mut self, migrations: u8) -> Self {
         self.0.migrations = migrations;
         self
     }
@@ -159,10 +160,10 @@ impl HostRecord {
 }
 
 impl TryFrom<StoredHost> for HostRecord {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(stored: StoredHost) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("host record");
+    fn try_from(stored: StoredHost) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("host record");
         checks.require(!stored.addresses.is_empty(), "addresses", || "is empty".to_owned());
         checks.require_at_most("addresses", stored.addresses.len(), MAX_ADDRESSES);
         checks.require_unique(&stored.addresses, |index| format!("addresses[{index}]"));
@@ -247,7 +248,7 @@ pub struct Usage {
 
 /// The directory of a pool on a host, and the space on its file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolPlace {
+pub struct PoolInfo {
     pub directory: PathBuf,
     pub free_mb: u64,
     pub size_mb: u64,
@@ -269,7 +270,7 @@ pub struct Processor {
 
 /// What a host reports about itself in its heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct HostFacts {
+pub struct HostInfo {
     pub pools: Vec<PoolName>,
     /// The `pools` whose volumes are the same on every host that has them, so that other hosts can open them.
     #[serde(default)]
@@ -278,12 +279,12 @@ pub struct HostFacts {
     #[serde(default)]
     pub pool_ids: BTreeMap<PoolName, PoolId>,
     #[serde(default)]
-    pub pool_places: BTreeMap<PoolName, PoolPlace>,
+    pub pool_places: BTreeMap<PoolName, PoolInfo>,
     /// Bridges a VM may be plugged into.
     pub bridges: Vec<BridgeName>,
     /// The network card to the other machines, if VMs can be connected to it without a bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uplink: Option<CardName>,
+    pub uplink: Option<InterfaceName>,
     /// Configured pools that are unavailable now: not mounted, or their storage does not respond.
     #[serde(default)]
     pub absent_pools: Vec<PoolName>,
@@ -302,32 +303,32 @@ pub struct HostFacts {
     pub warnings: Vec<String>,
 }
 
-impl HostFacts {
+impl HostInfo {
     pub fn has_kvm(&self) -> bool {
         self.accelerator.starts_with("kvm")
     }
 }
 
 /// A heartbeat is written every second, so its size must be bounded.
-const MAX_FACTS: usize = 64;
-const MAX_FACT_BYTES: usize = 512;
+const MAX_INFO_ENTRIES: usize = 64;
+const MAX_INFO_TEXT_BYTES: usize = 512;
 
-impl HostFacts {
-    fn check(&self, checks: &mut Checks) {
-        checks.require_at_most("facts.pools", self.pools.len(), MAX_FACTS);
-        checks.require_at_most("facts.shared_pools", self.shared_pools.len(), MAX_FACTS);
-        checks.require_at_most("facts.pool_ids", self.pool_ids.len(), MAX_FACTS);
-        checks.require_at_most("facts.pool_places", self.pool_places.len(), MAX_FACTS);
-        checks.require_at_most("facts.bridges", self.bridges.len(), MAX_FACTS);
-        checks.require_at_most("facts.absent_pools", self.absent_pools.len(), MAX_FACTS);
-        checks.require_at_most("facts.files", self.files.len(), MAX_FACTS);
-        checks.require_at_most("facts.warnings", self.warnings.len(), MAX_FACTS);
+impl HostInfo {
+    fn check(&self, checks: &mut Validator) {
+        checks.require_at_most("facts.pools", self.pools.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.shared_pools", self.shared_pools.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.pool_ids", self.pool_ids.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.pool_places", self.pool_places.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.bridges", self.bridges.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.absent_pools", self.absent_pools.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.files", self.files.len(), MAX_INFO_ENTRIES);
+        checks.require_at_most("facts.warnings", self.warnings.len(), MAX_INFO_ENTRIES);
         let models = self.processor.as_ref().map_or(0, |it| it.models.len());
-        checks.require_at_most("facts.processor.models", models, MAX_FACTS);
+        checks.require_at_most("facts.processor.models", models, MAX_INFO_ENTRIES);
         let mut require_short = |field: String, text: &str| {
             let bytes = text.len();
-            checks.require(bytes <= MAX_FACT_BYTES, field, || {
-                format!("has {bytes} bytes, at most {MAX_FACT_BYTES} are allowed")
+            checks.require(bytes <= MAX_INFO_TEXT_BYTES, field, || {
+                format!("has {bytes} bytes, at most {MAX_INFO_TEXT_BYTES} are allowed")
             });
         };
         require_short("facts.accelerator".to_owned(), &self.accelerator);
@@ -339,8 +340,8 @@ impl HostFacts {
         for (index, file) in self.files.iter().enumerate() {
             require_short(format!("facts.files[{index}]"), &file.to_string_lossy());
         }
-        for (pool, place) in &self.pool_places {
-            require_short(format!("facts.pool_places[{pool}]"), &place.directory.to_string_lossy());
+        for (pool, info) in &self.pool_places {
+            require_short(format!("facts.pool_places[{pool}]"), &info.directory.to_string_lossy());
         }
         for (index, warning) in self.warnings.iter().enumerate() {
             require_short(format!("facts.warnings[{index}]"), warning);
@@ -364,7 +365,7 @@ pub struct HeartbeatFields {
     pub capacity: Capacity,
     pub usage: Usage,
     #[serde(default)]
-    pub facts: HostFacts,
+    pub facts: HostInfo,
 }
 
 /// A checked heartbeat. It says that the host is alive, and that the host freezes its leased VMs if the heartbeat is
@@ -374,21 +375,25 @@ pub struct HeartbeatFields {
 pub struct Heartbeat(HeartbeatFields);
 
 impl Heartbeat {
-    pub fn new(fields: HeartbeatFields) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("heartbeat");
+    pub fn new(fields: HeartbeatFields) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("heartbeat");
         checks.require(fields.epoch >= Epoch::FIRST, "epoch", || {
             "is 0, but a heartbeat belongs to an opened session".to_owned()
         });
         checks.require_range("lease_ms", fields.lease_ms, MIN_LEASE_MS..=MAX_LEASE_MS);
-        let least = Timings::least_failover_ms(fields.lease_ms);
+        let min_failover_ms = Timings::min_failover_ms(fields.lease_ms);
         let failover_ms = fields.failover_ms;
         checks.require_range("failover_ms", failover_ms, 0..=MAX_FAILOVER_MS);
-        checks.require(failover_ms == 0 || failover_ms >= least, "failover_ms", || {
-            format!(
-                "is {failover_ms}, but must be at least {least} with a lease_ms of {}",
-                fields.lease_ms
-            )
-        });
+        checks.require(
+            failover_ms == 0 || failover_ms >= min_failover_ms,
+            "failover_ms",
+            || {
+                format!(
+                    "is {failover_ms}, but must be at least {min_failover_ms} with a lease_ms of {}",
+                    fields.lease_ms
+                )
+            },
+        );
         checks.require(fields.capacity.vcpus > 0, "capacity.vcpus", || "is 0".to_owned());
         checks.require(fields.capacity.memory_mb > 0, "capacity.memory_mb", || {
             "is 0".to_owned()
@@ -412,9 +417,9 @@ impl Deref for Heartbeat {
 }
 
 impl TryFrom<HeartbeatFields> for Heartbeat {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(fields: HeartbeatFields) -> Result<Self, Invalid> {
+    fn try_from(fields: HeartbeatFields) -> Result<Self, ValidationError> {
         Self::new(fields)
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::Invalid;
+use crate::ValidationError;
 
 macro_rules! uuid_id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
@@ -32,12 +32,12 @@ macro_rules! uuid_id {
         }
 
         impl FromStr for $name {
-            type Err = Invalid;
+            type Err = ValidationError;
 
-            fn from_str(text: &str) -> Result<Self, Invalid> {
+            fn from_str(text: &str) -> Result<Self, ValidationError> {
                 Uuid::try_parse(text)
                     .map(Self)
-                    .map_err(|_| Invalid::whole($what, format!("{text:?} is not a UUID")))
+                    .map_err(|_| ValidationError::new($what, format!("{text:?} is not a UUID")))
             }
         }
     };
@@ -84,7 +84,7 @@ uuid_id!(
 impl OperationId {
     /// The id of an operation that the controller begins. It has no randomness, but begins only one for a VM at a
     /// revision of the store.
-    pub fn decided_at(vm: VmId, revision: u64) -> Self {
+    pub fn from_revision(vm: VmId, revision: u64) -> Self {
         // Any large odd number: it spreads the revision over all digits.
         const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
         let spread = u128::from(revision).wrapping_mul(SPREAD);
@@ -157,9 +157,9 @@ counter!(
 counter!(
     /// The number of a change of a VM's [`Copies`](crate::Copies). Copies and exports are named by the change that made
     /// them, so no name is used twice.
-    CopiesEpoch
+    ReplicaEpoch
 );
-impl CopiesEpoch {
+impl ReplicaEpoch {
     /// The next number in this generation of the cluster, as [`Incarnation::next_in`].
     #[must_use]
     pub fn next_in(self, generation: u32) -> Option<Self> {
@@ -187,12 +187,12 @@ impl VmNumber {
     /// Nine digits: what people and other tools still handle.
     pub const MAX: u32 = 999_999_999;
 
-    pub fn new(number: u32) -> Result<Self, Invalid> {
+    pub fn new(number: u32) -> Result<Self, ValidationError> {
         if (Self::MIN..=Self::MAX).contains(&number) {
             Ok(Self(number))
         } else {
             let problem = format!("{number} is not between {} and {}", Self::MIN, Self::MAX);
-            Err(Invalid::whole("vmid", problem))
+            Err(ValidationError::new("vmid", problem))
         }
     }
 
@@ -202,9 +202,9 @@ impl VmNumber {
 }
 
 impl TryFrom<u32> for VmNumber {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(number: u32) -> Result<Self, Invalid> {
+    fn try_from(number: u32) -> Result<Self, ValidationError> {
         Self::new(number)
     }
 }
@@ -216,12 +216,12 @@ impl From<VmNumber> for u32 {
 }
 
 impl FromStr for VmNumber {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
         let number = text
             .parse()
-            .map_err(|_| Invalid::whole("vmid", format!("{text:?} is not a number")))?;
+            .map_err(|_| ValidationError::new("vmid", format!("{text:?} is not a number")))?;
         Self::new(number)
     }
 }

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::OperationId;
 use crate::text::checked_text;
-use crate::{Invalid, ShortName, UserName};
+use crate::{ShortName, UserName, ValidationError};
 
 const MAX_NAME_BYTES: usize = 63;
 /// 160 bits of the digest identify a file, and the name stays short enough for every file system.
 const DIGITS_IN_NAME: usize = 40;
 
-fn refuse_image_name(text: &str) -> Option<String> {
+fn check_image_name(text: &str) -> Option<String> {
     let is_inner = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-');
     let problem = if text.is_empty() {
         "is empty".to_owned()
@@ -35,33 +35,33 @@ checked_text!(
     /// The name of an image, unique in the cluster: `debian-12`, `ubuntu-24.04`.
     ImageName,
     "image name",
-    refuse_image_name
+    check_image_name
 );
 
 impl ImageName {
     /// How the names of images begin that exist only while a VM is cloned.
-    pub const COPY: &'static str = "copy-";
+    pub const TEMPORARY_PREFIX: &'static str = "copy-";
 
     /// The name of the temporary image that this item of a clone makes.
-    pub fn of_copy(item: OperationId) -> Self {
-        Self::new(format!("{}op-{}", Self::COPY, item.as_uuid().simple()))
+    pub fn temporary(item: OperationId) -> Self {
+        Self::new(format!("{}op-{}", Self::TEMPORARY_PREFIX, item.as_uuid().simple()))
             .expect("hexadecimal digits are valid in a name")
     }
 
-    /// The inverse of [`Self::of_copy`].
-    pub fn copied_by(&self) -> Option<OperationId> {
+    /// The inverse of [`Self::temporary`].
+    pub fn clone_item(&self) -> Option<OperationId> {
         let item = OperationId::from_uuid(
             self.as_str()
-                .strip_prefix(Self::COPY)?
+                .strip_prefix(Self::TEMPORARY_PREFIX)?
                 .strip_prefix("op-")?
                 .parse()
                 .ok()?,
         );
-        (Self::of_copy(item) == *self).then_some(item)
+        (Self::temporary(item) == *self).then_some(item)
     }
 
-    pub fn is_copy(&self) -> bool {
-        self.as_str().starts_with(Self::COPY)
+    pub fn is_temporary(&self) -> bool {
+        self.as_str().starts_with(Self::TEMPORARY_PREFIX)
     }
 }
 
@@ -92,10 +92,10 @@ impl fmt::Display for ImageDigest {
 }
 
 impl FromStr for ImageDigest {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let malformed = || Invalid::whole("digest", format!("{text:?} is not 64 hexadecimal digits"));
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
+        let malformed = || ValidationError::new("digest", format!("{text:?} is not 64 hexadecimal digits"));
         let digits = text.as_bytes();
         if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
             return Err(malformed());
@@ -109,9 +109,9 @@ impl FromStr for ImageDigest {
 }
 
 impl TryFrom<String> for ImageDigest {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(text: String) -> Result<Self, Invalid> {
+    fn try_from(text: String) -> Result<Self, ValidationError> {
         text.parse()
     }
 }

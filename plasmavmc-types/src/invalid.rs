@@ -9,7 +9,7 @@ const MAX_PROBLEMS: usize = 100;
 
 /// One thing that is wrong.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct FieldViolation {
     /// As the caller wrote it: `disks[1].size_mb`. Empty when the whole value is meant.
     pub field: String,
     /// What is wrong and what is allowed, as the rest of a sentence that begins with the field.
@@ -18,31 +18,31 @@ pub struct Problem {
 
 /// A value that was refused, with every reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct Invalid {
-    what: &'static str,
-    problems: Vec<Problem>,
+pub struct ValidationError {
+    subject: &'static str,
+    problems: Vec<FieldViolation>,
 }
 
-impl Invalid {
+impl ValidationError {
     /// A value that is wrong as a whole.
-    pub fn whole(what: &'static str, problem: impl Into<String>) -> Self {
-        let problem = Problem {
+    pub fn new(subject: &'static str, problem: impl Into<String>) -> Self {
+        let problem = FieldViolation {
             field: String::new(),
             problem: problem.into(),
         };
         Self {
-            what,
+            subject,
             problems: vec![problem],
         }
     }
 
     /// What was refused: `VM spec`, `host name`.
-    pub fn what(&self) -> &'static str {
-        self.what
+    pub fn subject(&self) -> &'static str {
+        self.subject
     }
 
     /// Every reason, at least one.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[FieldViolation] {
         &self.problems
     }
 
@@ -52,10 +52,10 @@ impl Invalid {
     }
 }
 
-impl fmt::Display for Invalid {
+impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "invalid {}: ", self.what)?;
-        for (index, Problem { field, problem }) in self.problems.iter().enumerate() {
+        write!(f, "invalid {}: ", self.subject)?;
+        for (index, FieldViolation { field, problem }) in self.problems.iter().enumerate() {
             let separator = if index == 0 { "" } else { "; " };
             let space = if field.is_empty() { "" } else { " " };
             write!(f, "{separator}{field}{space}{problem}")?;
@@ -66,24 +66,24 @@ impl fmt::Display for Invalid {
 
 /// Collects problems, so that a constructor or a reader of messages reports all of them.
 #[derive(Debug)]
-pub struct Checks {
-    what: &'static str,
-    problems: Vec<Problem>,
+pub struct Validator {
+    subject: &'static str,
+    problems: Vec<FieldViolation>,
 }
 
-impl Checks {
-    /// Starts to check a `what`, for example a `VM spec` or a `host name`.
-    pub fn of(what: &'static str) -> Self {
+impl Validator {
+    /// Starts to check a `subject`, for example a `VM spec` or a `host name`.
+    pub fn new(subject: &'static str) -> Self {
         Self {
-            what,
+            subject,
             problems: Vec::new(),
         }
     }
 
     /// Records a problem, unless there are a hundred already.
-    pub fn refuse(&mut self, field: impl Into<String>, problem: impl Into<String>) {
+    pub fn reject(&mut self, field: impl Into<String>, problem: impl Into<String>) {
         if self.problems.len() < MAX_PROBLEMS {
-            self.problems.push(Problem {
+            self.problems.push(FieldViolation {
                 field: field.into(),
                 problem: problem.into(),
             });
@@ -91,27 +91,27 @@ impl Checks {
     }
 
     /// Returns the value, or `None` after recording its problems under `field`.
-    pub fn take<T>(&mut self, field: &str, value: Result<T, Invalid>) -> Option<T> {
+    pub fn take<T>(&mut self, field: &str, value: Result<T, ValidationError>) -> Option<T> {
         let invalid = match value {
             Ok(value) => return Some(value),
             Err(invalid) => invalid,
         };
-        for Problem { field: inner, problem } in invalid.problems {
+        for FieldViolation { field: inner, problem } in invalid.problems {
             let separator = if field.is_empty() || inner.is_empty() { "" } else { "." };
-            self.refuse(format!("{field}{separator}{inner}"), problem);
+            self.reject(format!("{field}{separator}{inner}"), problem);
         }
         None
     }
 
     /// The problems recorded so far.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[FieldViolation] {
         &self.problems
     }
 
     /// Records a problem unless `holds` is true.
     pub fn require(&mut self, holds: bool, field: impl Into<String>, problem: impl FnOnce() -> String) {
         if !holds {
-            self.refuse(field, problem());
+            self.reject(field, problem());
         }
     }
 
@@ -152,12 +152,12 @@ impl Checks {
     }
 
     /// The value, if nothing is wrong with it.
-    pub fn finish<T>(self, value: T) -> Result<T, Invalid> {
+    pub fn finish<T>(self, value: T) -> Result<T, ValidationError> {
         if self.problems.is_empty() {
             Ok(value)
         } else {
-            Err(Invalid {
-                what: self.what,
+            Err(ValidationError {
+                subject: self.subject,
                 problems: self.problems,
             })
         }
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn every_problem_is_told_in_one_sentence() {
-        let mut checks = Checks::of("thing");
+        let mut checks = Validator::new("thing");
         checks.require_range("size", 9, 1..=5);
         checks.require_unique(["a", "b", "a"], |index| format!("names[{index}]"));
         let invalid = checks.finish(()).unwrap_err();
@@ -183,11 +183,14 @@ mod tests {
 
     #[test]
     fn problems_of_a_part_are_named_after_it() {
-        let mut checks = Checks::of("thing");
+        let mut checks = Validator::new("thing");
         assert_eq!(checks.take("size", Ok(3)), Some(3));
-        assert_eq!(checks.take::<()>("name", Err(Invalid::whole("name", "is empty"))), None);
-        let mut part = Checks::of("part");
-        part.refuse("color", "is missing");
+        assert_eq!(
+            checks.take::<()>("name", Err(ValidationError::new("name", "is empty"))),
+            None
+        );
+        let mut part = Validator::new("part");
+        part.reject("color", "is missing");
         assert_eq!(checks.take("lid", part.finish(())), None);
         let invalid = checks.finish(()).unwrap_err();
         assert_eq!(
@@ -198,7 +201,7 @@ mod tests {
 
     #[test]
     fn nothing_wrong_is_no_error() {
-        let mut checks = Checks::of("thing");
+        let mut checks = Validator::new("thing");
         checks.require_range("size", 5, 1..=5);
         checks.require_at_most("list", 2, 2);
         assert_eq!(checks.finish(7), Ok(7));
@@ -206,7 +209,7 @@ mod tests {
 
     #[test]
     fn the_list_of_problems_has_a_bound() {
-        let mut checks = Checks::of("thing");
+        let mut checks = Validator::new("thing");
         checks.require_unique([0; 1000], |index| format!("names[{index}]"));
         assert_eq!(checks.finish(()).unwrap_err().problems().len(), MAX_PROBLEMS);
     }

@@ -1,7 +1,7 @@
 //! Plain validated data: what a VM, a host and their records are.
 //!
 //! Values of these types are always valid: their fields are private, or every value of the fields is allowed. External
-//! data goes through a constructor that reports all problems at once ([`Invalid`]). serde uses the same constructors.
+//! data goes through a constructor that reports all problems at once ([`ValidationError`]). serde uses the same constructors.
 //!
 //! This crate must never do I/O, read a clock, draw random numbers or depend on another crate of the workspace: callers
 //! create ids and times and pass them in.
@@ -34,41 +34,41 @@ mod vms;
 
 pub use access::Role;
 pub use address::{Address, local_socket_name};
-pub use backups::{Backup, BackupPlan, BackupTarget, Keep, Repository, Saved};
-pub use environments::{DoneScript, Environment, EnvironmentObject};
-pub use guests::GuestFacts;
+pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, Retention};
+pub use environments::{CompletedScript, Environment, EnvironmentObject};
+pub use guests::ReportedGuestInfo;
 pub use host::{
-    Capacity, Departure, Heartbeat, HeartbeatFields, HeartbeatSequence, HostFacts, HostMode, HostRecord, Leaving,
-    PoolPlace, Processor, Session, SessionState, Usage,
+    Capacity, Departure, DeparturePolicy, Heartbeat, HeartbeatFields, HeartbeatSequence, HostInfo, HostMode,
+    HostRecord, PoolInfo, Processor, Session, SessionState, Usage,
 };
 pub use ids::{
-    AttemptId, BootId, CopiesEpoch, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId, VmId,
+    AttemptId, BootId, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId, ReplicaEpoch, VmId,
     VmNumber,
 };
 pub use images::{Image, ImageDigest, ImageName};
-pub use invalid::{Checks, Invalid, Problem};
-pub use migration::{Migration, MigrationSide, Receiver};
+pub use invalid::{FieldViolation, ValidationError, Validator};
+pub use migration::{Migration, MigrationReceiver, MigrationSide};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
-pub use networks::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
+pub use networks::{Lan, Network, NetworkAddress, NetworkKind, PrivateNetwork, is_unmanaged_bridge};
 pub use operations::{
-    Decision, DiskWork, GuestPatch, HostUpgrade, Operation, OperationError, OperationKind, OperationState,
-    OperationStep, PatchPhase, PatchProgress, Probe, Progress, RebootPolicy, RepositoryWork, Requester, Task,
+    Decision, DiskTask, GuestPatch, HostUpgrade, Operation, OperationError, OperationKind, OperationState,
+    OperationStep, PatchPhase, PatchProgress, Progress, ReadinessProbe, RebootPolicy, RepositoryTask, Requester, Task,
     UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 pub use reference::VmRef;
-pub use replicas::{Copies, CopiesMove, Copy, CopyState, PoolStamps};
+pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
 pub use snapshots::{
     BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
 };
 pub use spec::{
-    Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, CardName, Cdrom, CloudInit, Cpu, CpuModel,
-    Dependency, DependencyReached, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
-    DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, MacAddress, MachineFamily,
-    MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyWhen, RestartPolicy, SshKey, VmDefaults, VmSpec,
+    Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuModel, Dependency,
+    DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation,
+    DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, InterfaceName, MacAddress, MachineFamily,
+    MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition, RestartPolicy, SshKey, VmDefaults, VmSpec,
     VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
-pub use status::{AgentHealth, Condition, Exit, ObservedState, QemuProcess, VmStatus, VmStatusFields};
+pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};
 pub use timings::{Timings, TimingsFields};
 pub use vlan::VlanId;
-pub use vms::{Placement, PowerWanted, VmRecord, VmRecordParts};
+pub use vms::{DesiredPower, Placement, VmRecord, VmRecordFields};

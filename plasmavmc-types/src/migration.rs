@@ -17,7 +17,7 @@ pub struct Migration {
     /// The most MiB of memory that are sent per second.
     pub bandwidth_mb: Option<NonZeroU64>,
     /// Set once a QEMU at the destination waits for the memory.
-    pub receiver: Option<Receiver>,
+    pub receiver: Option<MigrationReceiver>,
 }
 
 /// The source or the destination.
@@ -33,7 +33,7 @@ pub struct MigrationSide {
 
 /// The QEMU at the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receiver {
+pub struct MigrationReceiver {
     pub process: QemuProcess,
     /// Whether its guard enforces the lease on it.
     pub leased: bool,

@@ -5,12 +5,12 @@
 
 use uuid::Uuid;
 
-use crate::text::{checked_text, refuse_word};
+use crate::text::{check_identifier, checked_text};
 
 const MAX_BYTES: usize = 63;
 
 /// Returns why a text is not a user name that all Linux distributions accept.
-fn refuse_user(text: &str) -> Option<String> {
+fn check_user_name(text: &str) -> Option<String> {
     let is_inner = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_');
     let is_user = text.starts_with(|c: char| matches!(c, 'a'..='z' | '_')) && text.chars().all(is_inner);
     let problem =
@@ -19,7 +19,7 @@ fn refuse_user(text: &str) -> Option<String> {
 }
 
 /// Returns why a text is not a DNS label that starts with a letter.
-fn refuse_label(text: &str) -> Option<String> {
+fn check_dns_label(text: &str) -> Option<String> {
     let problem = if text.is_empty() {
         "is empty".to_owned()
     } else if text.len() > MAX_BYTES {
@@ -42,55 +42,55 @@ checked_text!(
     /// The name of a VM, unique in the cluster.
     VmName,
     "VM name",
-    refuse_label
+    check_dns_label
 );
 checked_text!(
     /// The name of a host, unique in the cluster.
     HostName,
     "host name",
-    refuse_label
+    check_dns_label
 );
 checked_text!(
     /// The name of a storage pool.
     PoolName,
     "pool name",
-    refuse_label
+    check_dns_label
 );
 checked_text!(
     /// The name of something inside a VM (a disk, a NIC) or of a network.
     ShortName,
     "name",
-    refuse_label
+    check_dns_label
 );
 checked_text!(
     /// The name of a user, in a guest or of the cluster.
     UserName,
     "user name",
-    refuse_user
+    check_user_name
 );
 checked_text!(
     /// The key of a label: `env`, `team`.
     LabelKey,
     "label",
-    |text| refuse_word(text, MAX_BYTES)
+    |text| check_identifier(text, MAX_BYTES)
 );
 checked_text!(
     /// The value of a label: `prod`.
     LabelValue,
     "label value",
-    |text| refuse_word(text, MAX_BYTES)
+    |text| check_identifier(text, MAX_BYTES)
 );
 checked_text!(
     /// The name that a caller gives its request, so that a retry gets the same response as the first attempt.
     RequestId,
     "request id",
-    |text| refuse_word(text, 128)
+    |text| check_identifier(text, 128)
 );
 checked_text!(
     /// The public half of a join token.
     TokenId,
     "token id",
-    |text| refuse_word(text, 64)
+    |text| check_identifier(text, 64)
 );
 
 #[cfg(test)]

@@ -8,16 +8,16 @@ use std::str::FromStr;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::invalid::Checks;
-use crate::{BridgeName, HostName, Invalid, ShortName, VlanId};
+use crate::invalid::Validator;
+use crate::{BridgeName, HostName, ShortName, ValidationError, VlanId};
 
 /// Numbers of private networks. With the number of a network, the names of its interfaces stay short.
 const MAX_NUMBER: u16 = 9999;
-const BRIDGE: &str = "pn";
+const BRIDGE_PREFIX: &str = "pn";
 /// Fewer addresses leave no room for VMs, more are never needed.
-const PREFIXES: std::ops::RangeInclusive<u8> = 16..=28;
+const PREFIX_LENGTHS: std::ops::RangeInclusive<u8> = 16..=28;
 /// The addresses below this one are for the gateway and for what people set up by hand.
-const FIRST_GUEST: u32 = 10;
+const FIRST_GUEST_OFFSET: u32 = 10;
 
 /// A network of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub enum NetworkKind {
     Lan(Lan),
     /// The VMs have a network of their own across all hosts. They reach the world through their host, and nobody
     /// outside reaches them.
-    Private(Private),
+    Private(PrivateNetwork),
 }
 
 /// A bridge on each host, all of them connected outside of the hosts.
@@ -61,8 +61,8 @@ impl Lan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "PrivateFields")]
-pub struct Private {
+#[serde(try_from = "PrivateNetworkFields")]
+pub struct PrivateNetwork {
     /// Distinguishes the network on the wire and in the names of interfaces; unique in the cluster.
     pub number: u16,
     pub subnet: Ipv4Net,
@@ -71,29 +71,29 @@ pub struct Private {
 }
 
 #[derive(Deserialize)]
-struct PrivateFields {
+struct PrivateNetworkFields {
     number: u16,
     subnet: Ipv4Net,
     internet: bool,
 }
 
-impl TryFrom<PrivateFields> for Private {
-    type Error = Invalid;
+impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
+    type Error = ValidationError;
 
-    fn try_from(fields: PrivateFields) -> Result<Self, Invalid> {
+    fn try_from(fields: PrivateNetworkFields) -> Result<Self, ValidationError> {
         Self::new(fields.number, fields.subnet, fields.internet)
     }
 }
 
-impl Private {
-    pub fn new(number: u16, subnet: Ipv4Net, internet: bool) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("private network");
+impl PrivateNetwork {
+    pub fn new(number: u16, subnet: Ipv4Net, internet: bool) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("private network");
         checks.require_range("number", number, 1..=MAX_NUMBER);
-        checks.require(PREFIXES.contains(&subnet.prefix_len()), "subnet", || {
+        checks.require(PREFIX_LENGTHS.contains(&subnet.prefix_len()), "subnet", || {
             format!(
                 "is {subnet}, but its size must be between /{} and /{}",
-                PREFIXES.start(),
-                PREFIXES.end()
+                PREFIX_LENGTHS.start(),
+                PREFIX_LENGTHS.end()
             )
         });
         checks.require(subnet.network().is_private(), "subnet", || {
@@ -117,12 +117,12 @@ impl Private {
 
     /// The bridge of the network on every host.
     pub fn bridge(&self) -> BridgeName {
-        BridgeName::new(format!("{BRIDGE}{}", self.number)).expect("a short word is the name of a bridge")
+        BridgeName::new(format!("{BRIDGE_PREFIX}{}", self.number)).expect("a short word is the name of a bridge")
     }
 
     /// Whether a bridge belongs to a private network.
-    pub fn has_made(bridge: &BridgeName) -> bool {
-        let number = bridge.as_str().strip_prefix(BRIDGE);
+    pub fn is_private_bridge(bridge: &BridgeName) -> bool {
+        let number = bridge.as_str().strip_prefix(BRIDGE_PREFIX);
         number.is_some_and(|number| number.parse::<u16>().is_ok())
     }
 
@@ -132,13 +132,13 @@ impl Private {
     }
 
     /// Addresses for new VMs, in order.
-    pub fn guests(&self) -> impl Iterator<Item = Ipv4Addr> + use<> {
-        let first = u32::from(self.subnet.network()) + FIRST_GUEST;
+    pub fn guest_addresses(&self) -> impl Iterator<Item = Ipv4Addr> + use<> {
+        let first = u32::from(self.subnet.network()) + FIRST_GUEST_OFFSET;
         (first..u32::from(self.subnet.broadcast())).map(Ipv4Addr::from)
     }
 
     /// Why a VM cannot have this address.
-    pub fn refusal(&self, address: Ipv4Addr) -> Option<String> {
+    pub fn check_address(&self, address: Ipv4Addr) -> Option<String> {
         let is_usable = self.subnet.contains(&address)
             && ![self.subnet.network(), self.subnet.broadcast(), self.gateway()].contains(&address);
         let last = Ipv4Addr::from(u32::from(self.subnet.broadcast()) - 1);
@@ -157,7 +157,7 @@ impl Network {
         }
     }
 
-    pub fn private(&self) -> Option<&Private> {
+    pub fn private(&self) -> Option<&PrivateNetwork> {
         match &self.kind {
             NetworkKind::Lan(_) => None,
             NetworkKind::Private(private) => Some(private),
@@ -166,8 +166,8 @@ impl Network {
 }
 
 /// Whether people made this bridge. Those of private networks and VLANs come and go with the VMs.
-pub fn is_made_by_people(bridge: &BridgeName) -> bool {
-    !Private::has_made(bridge) && VlanId::of_link(bridge.as_str()).is_none()
+pub fn is_unmanaged_bridge(bridge: &BridgeName) -> bool {
+    !PrivateNetwork::is_private_bridge(bridge) && VlanId::from_link_name(bridge.as_str()).is_none()
 }
 
 /// An address of a private network. Only one VM has it.
@@ -185,10 +185,10 @@ impl fmt::Display for NetworkAddress {
 }
 
 impl FromStr for NetworkAddress {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let malformed = || Invalid::whole("address", format!("{text:?} is not of the form private/10.90.1.10"));
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
+        let malformed = || ValidationError::new("address", format!("{text:?} is not of the form private/10.90.1.10"));
         let (network, address) = text.split_once('/').ok_or_else(malformed)?;
         Ok(Self {
             network: ShortName::new(network)?,
@@ -198,9 +198,9 @@ impl FromStr for NetworkAddress {
 }
 
 impl TryFrom<String> for NetworkAddress {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(text: String) -> Result<Self, Invalid> {
+    fn try_from(text: String) -> Result<Self, ValidationError> {
         text.parse()
     }
 }
@@ -215,8 +215,8 @@ impl From<NetworkAddress> for String {
 mod tests {
     use super::*;
 
-    fn private(subnet: &str) -> Result<Private, Invalid> {
-        Private::new(7, subnet.parse().unwrap(), true)
+    fn private(subnet: &str) -> Result<PrivateNetwork, ValidationError> {
+        PrivateNetwork::new(7, subnet.parse().unwrap(), true)
     }
 
     #[test]
@@ -245,14 +245,17 @@ mod tests {
     fn guests_get_the_addresses_behind_the_gateway() {
         let network = private("10.90.7.0/28").unwrap();
         assert_eq!(network.bridge().as_str(), "pn7");
-        assert!(Private::has_made(&network.bridge()) && !Private::has_made(&BridgeName::new("pnet0").unwrap()));
+        assert!(
+            PrivateNetwork::is_private_bridge(&network.bridge())
+                && !PrivateNetwork::is_private_bridge(&BridgeName::new("pnet0").unwrap())
+        );
         assert_eq!(network.gateway(), Ipv4Addr::new(10, 90, 7, 1));
-        let guests: Vec<Ipv4Addr> = network.guests().collect();
+        let guests: Vec<Ipv4Addr> = network.guest_addresses().collect();
         assert_eq!(guests.first(), Some(&Ipv4Addr::new(10, 90, 7, 10)));
         assert_eq!(guests.last(), Some(&Ipv4Addr::new(10, 90, 7, 14)));
-        assert_eq!(network.refusal(Ipv4Addr::new(10, 90, 7, 2)), None);
+        assert_eq!(network.check_address(Ipv4Addr::new(10, 90, 7, 2)), None);
         for bad in ["10.90.7.0", "10.90.7.1", "10.90.7.15", "10.90.8.2"] {
-            let refusal = network.refusal(bad.parse().unwrap()).unwrap();
+            let refusal = network.check_address(bad.parse().unwrap()).unwrap();
             assert!(refusal.contains("from 10.90.7.2 to 10.90.7.14"), "{refusal}");
         }
     }
@@ -265,7 +268,9 @@ mod tests {
         for bad in ["8.8.8.0/24", "10.0.0.0/8", "10.90.1.0/30", "10.90.1.7/24"] {
             assert!(private(bad).unwrap_err().mentions("subnet"), "{bad}");
         }
-        assert!(serde_json::from_str::<Private>(r#"{"number":0,"subnet":"10.90.1.0/24","internet":true}"#).is_err());
+        assert!(
+            serde_json::from_str::<PrivateNetwork>(r#"{"number":0,"subnet":"10.90.1.0/24","internet":true}"#).is_err()
+        );
     }
 
     #[test]

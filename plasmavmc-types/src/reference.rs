@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Invalid, VmId, VmName, VmNumber};
+use crate::{ValidationError, VmId, VmName, VmNumber};
 
 /// A VM as a caller wrote it. The three forms never overlap, so a text means one VM or none.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -18,11 +18,11 @@ pub enum VmRef {
 }
 
 impl FromStr for VmRef {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
         if text.is_empty() {
-            return Err(Invalid::whole(
+            return Err(ValidationError::new(
                 "VM reference",
                 "no VM specified: expected an id, a vmid or a name",
             ));
@@ -33,7 +33,7 @@ impl FromStr for VmRef {
         if text.bytes().all(|byte| byte.is_ascii_digit()) {
             let number = text
                 .parse()
-                .map_err(|_| Invalid::whole("vmid", format!("{text} is too large")))?;
+                .map_err(|_| ValidationError::new("vmid", format!("{text} is too large")))?;
             return VmNumber::new(number).map(VmRef::Number);
         }
         VmName::new(text).map(VmRef::Name)
@@ -41,9 +41,9 @@ impl FromStr for VmRef {
 }
 
 impl TryFrom<String> for VmRef {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(text: String) -> Result<Self, Invalid> {
+    fn try_from(text: String) -> Result<Self, ValidationError> {
         text.parse()
     }
 }

@@ -47,10 +47,10 @@ pub struct ReplacedDisks {
 impl ReplacedDisks {
     /// Their name among the snapshots.
     pub const NAME: &str = "undo";
-    pub const KEPT_MS: u64 = 24 * 3_600_000;
+    pub const RETENTION_MS: u64 = 24 * 3_600_000;
 
     pub fn is_expired(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.at_ms) >= Self::KEPT_MS
+        now_ms.saturating_sub(self.at_ms) >= Self::RETENTION_MS
     }
 }
 
@@ -84,7 +84,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Frozen => "frozen",
             Self::Off => "off",
@@ -93,7 +93,7 @@ impl Consistency {
     }
 
     /// For people.
-    pub const fn sentence(self) -> &'static str {
+    pub const fn description(self) -> &'static str {
         match self {
             Self::Frozen => "the guest's file systems were frozen",
             Self::Off => "the VM was stopped",

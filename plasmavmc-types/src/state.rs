@@ -25,7 +25,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Invalid;
+use crate::ValidationError;
 
 /// The state of a VM as a client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -104,7 +104,8 @@ impl FromStr for VmState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PauseCause {
-    Asked,
+    #[serde(rename = "asked")]
+    Requested,
     /// The guest went to sleep (ACPI S3).
     Suspended,
     /// A disk returned an error, and its policy is to wait.
@@ -121,7 +122,7 @@ pub enum PauseCause {
 
 impl PauseCause {
     pub const ALL: [PauseCause; 8] = [
-        PauseCause::Asked,
+        PauseCause::Requested,
         PauseCause::Suspended,
         PauseCause::IoError,
         PauseCause::GuestPanicked,
@@ -133,7 +134,7 @@ impl PauseCause {
 
     pub const fn as_str(self) -> &'static str {
         match self {
-            PauseCause::Asked => "asked",
+            PauseCause::Requested => "asked",
             PauseCause::Suspended => "suspended",
             PauseCause::IoError => "io_error",
             PauseCause::GuestPanicked => "guest_panicked",
@@ -152,11 +153,11 @@ impl fmt::Display for PauseCause {
 }
 
 impl FromStr for PauseCause {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
         let cause = PauseCause::ALL.into_iter().find(|cause| cause.as_str() == text);
-        cause.ok_or_else(|| Invalid::whole("pause cause", format!("{text:?} is unknown")))
+        cause.ok_or_else(|| ValidationError::new("pause cause", format!("{text:?} is unknown")))
     }
 }
 
@@ -184,7 +185,7 @@ pub enum QemuRunState {
 }
 
 /// QEMU's names of its run states.
-const QEMU_WORDS: [(&str, QemuRunState); 16] = [
+const RUN_STATE_NAMES: [(&str, QemuRunState); 16] = [
     ("colo", QemuRunState::Colo),
     ("debug", QemuRunState::Debug),
     ("finish-migrate", QemuRunState::FinishMigrate),
@@ -207,7 +208,7 @@ impl QemuRunState {
     pub fn as_str(&self) -> &str {
         match self {
             QemuRunState::Other(word) => word,
-            known => QEMU_WORDS
+            known => RUN_STATE_NAMES
                 .iter()
                 .find(|(_, state)| state == known)
                 .map_or("unknown", |(word, _)| word),
@@ -231,7 +232,7 @@ impl QemuRunState {
     /// Why QEMU has paused the guest; `None` if it has not, or only as part of a start, a stop or a migration.
     pub fn pause_cause(&self) -> Option<PauseCause> {
         match self {
-            QemuRunState::Paused => Some(PauseCause::Asked),
+            QemuRunState::Paused => Some(PauseCause::Requested),
             QemuRunState::Suspended => Some(PauseCause::Suspended),
             QemuRunState::IoError => Some(PauseCause::IoError),
             QemuRunState::GuestPanicked => Some(PauseCause::GuestPanicked),
@@ -246,7 +247,7 @@ impl QemuRunState {
 
 impl From<String> for QemuRunState {
     fn from(word: String) -> Self {
-        let known = QEMU_WORDS.iter().find(|(text, _)| *text == word);
+        let known = RUN_STATE_NAMES.iter().find(|(text, _)| *text == word);
         known.map_or(QemuRunState::Other(word), |(_, state)| state.clone())
     }
 }
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn every_word_of_qemu_is_kept_apart() {
-        for (word, state) in QEMU_WORDS {
+        for (word, state) in RUN_STATE_NAMES {
             assert_eq!(QemuRunState::from(word.to_owned()), state);
             assert_eq!(state.as_str(), word);
             let pauses = state.vm_state() == VmState::Paused;

@@ -6,8 +6,10 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::invalid::Checks;
-use crate::{AttemptId, GuestFacts, Incarnation, Invalid, PauseCause, QemuRunState, ShortName, VmState, Volume};
+use crate::invalid::Validator;
+use crate::{
+    AttemptId, Incarnation, PauseCause, QemuRunState, ReportedGuestInfo, ShortName, ValidationError, VmState, Volume,
+};
 
 const MAX_CONDITIONS: usize = 32;
 /// The most restarts that a policy may allow, plus the crash that exceeds them.
@@ -72,7 +74,7 @@ pub struct QemuProcess {
 /// How a QEMU ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Exit {
+pub enum QemuExit {
     /// The guest powered itself off.
     GuestPoweredOff,
     /// The guest powered off on request.
@@ -90,16 +92,16 @@ pub enum Exit {
 }
 
 /// Completes a sentence that begins with "QEMU".
-impl fmt::Display for Exit {
+impl fmt::Display for QemuExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Exit::GuestPoweredOff => f.write_str("exited after the guest powered off"),
-            Exit::Stopped => f.write_str("exited after the guest was stopped"),
-            Exit::Killed => f.write_str("was killed on request"),
-            Exit::OutOfMemory => f.write_str("was killed (out of memory)"),
-            Exit::Signal(signal) => write!(f, "was killed by signal {signal}"),
-            Exit::Code(code) => write!(f, "exited with code {code}"),
-            Exit::Unseen => f.write_str("exited with unknown status"),
+            QemuExit::GuestPoweredOff => f.write_str("exited after the guest powered off"),
+            QemuExit::Stopped => f.write_str("exited after the guest was stopped"),
+            QemuExit::Killed => f.write_str("was killed on request"),
+            QemuExit::OutOfMemory => f.write_str("was killed (out of memory)"),
+            QemuExit::Signal(signal) => write!(f, "was killed by signal {signal}"),
+            QemuExit::Code(code) => write!(f, "exited with code {code}"),
+            QemuExit::Unseen => f.write_str("exited with unknown status"),
         }
     }
 }
@@ -138,7 +140,7 @@ pub struct VmStatusFields {
     pub qemu: Option<QemuRunState>,
     #[serde(default)]
     pub agent: AgentHealth,
-    pub last_exit: Option<Exit>,
+    pub last_exit: Option<QemuExit>,
     #[serde(default)]
     pub conditions: Vec<Condition>,
     /// When QEMU crashed, oldest first, by the host's wall clock. The restart policy counts these.
@@ -155,8 +157,8 @@ pub struct VmStatusFields {
     /// once the volumes of a deleted VM are removed.
     #[serde(default)]
     pub volumes: BTreeSet<Volume>,
-    #[serde(default, skip_serializing_if = "GuestFacts::is_empty")]
-    pub guest: GuestFacts,
+    #[serde(default, skip_serializing_if = "ReportedGuestInfo::is_empty")]
+    pub guest: ReportedGuestInfo,
     /// Since when the VM has been ready in this boot, as its `ready_when` defines it, by the host's wall clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_since_ms: Option<u64>,
@@ -171,8 +173,8 @@ pub struct VmStatusFields {
 pub struct VmStatus(VmStatusFields);
 
 impl VmStatus {
-    pub fn new(fields: VmStatusFields) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("VM status");
+    pub fn new(fields: VmStatusFields) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("VM status");
         let (state, process) = (&fields.state, &fields.process);
         checks.require(fields.incarnation >= Incarnation::FIRST, "incarnation", || {
             "is 0, but only a placed VM has a status".to_owned()
@@ -199,7 +201,7 @@ impl VmStatus {
     }
 
     /// The claim on a VM that was just placed here: the first status that a host writes.
-    pub fn claim(incarnation: Incarnation, leased: bool, attempt: AttemptId) -> Result<Self, Invalid> {
+    pub fn claim(incarnation: Incarnation, leased: bool, attempt: AttemptId) -> Result<Self, ValidationError> {
         Self::new(VmStatusFields {
             incarnation,
             leased,
@@ -214,7 +216,7 @@ impl VmStatus {
             generation: 0,
             since_ms: 0,
             volumes: BTreeSet::new(),
-            guest: GuestFacts::default(),
+            guest: ReportedGuestInfo::default(),
             ready_since_ms: None,
             memory_mb: None,
         })
@@ -222,8 +224,8 @@ impl VmStatus {
 
     /// The volumes created so far, plus `newest`. If there are too many, some of the earlier ones are left out.
     pub fn volumes_with(&self, newest: BTreeSet<Volume>) -> BTreeSet<Volume> {
-        let room = MAX_VOLUMES.saturating_sub(newest.len());
-        let before = self.volumes.difference(&newest).take(room).cloned().collect();
+        let capacity = MAX_VOLUMES.saturating_sub(newest.len());
+        let before = self.volumes.difference(&newest).take(capacity).cloned().collect();
         newest.union(&before).cloned().collect()
     }
 
@@ -237,13 +239,13 @@ impl VmStatus {
 
     /// The status with a change, checked again. The change must not touch the claim: a new incarnation or attempt needs
     /// a new claim, and `leased` is changed by [`Self::with_leased`].
-    pub fn edit(&self, change: impl FnOnce(&mut VmStatusFields)) -> Result<Self, Invalid> {
+    pub fn edit(&self, change: impl FnOnce(&mut VmStatusFields)) -> Result<Self, ValidationError> {
         let mut fields = self.0.clone();
         change(&mut fields);
         let same_claim =
             (fields.incarnation, fields.leased, fields.attempt) == (self.0.incarnation, self.0.leased, self.0.attempt);
         if !same_claim {
-            return Err(Invalid::whole(
+            return Err(ValidationError::new(
                 "VM status",
                 "a change must not touch the claim it belongs to",
             ));
@@ -261,9 +263,9 @@ impl Deref for VmStatus {
 }
 
 impl TryFrom<VmStatusFields> for VmStatus {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(fields: VmStatusFields) -> Result<Self, Invalid> {
+    fn try_from(fields: VmStatusFields) -> Result<Self, ValidationError> {
         Self::new(fields)
     }
 }
@@ -347,7 +349,7 @@ mod tests {
         );
         let many = || (0..=MAX_CONDITIONS).map(|n| condition(&format!("c{n}"))).collect();
         check(&|f| f.conditions = many(), "conditions");
-        let long = || Some(vec!["e".repeat(GuestFacts::MAX_ERROR_BYTES + 1)]);
+        let long = || Some(vec!["e".repeat(ReportedGuestInfo::MAX_ERROR_BYTES + 1)]);
         check(&|f| f.guest.cloud_init_errors = long(), "guest.cloud_init_errors bytes");
         let full = claim().edit(|f| f.crashes_at_ms = vec![1; MAX_CRASHES]);
         assert!(full.is_ok());
@@ -379,7 +381,7 @@ mod tests {
                 };
                 f.process = Some(PROCESS);
                 f.qemu = Some(QemuRunState::IoError);
-                f.last_exit = Some(Exit::Signal(9));
+                f.last_exit = Some(QemuExit::Signal(9));
             })
             .unwrap();
         let json = serde_json::to_string(&running).unwrap();

@@ -12,12 +12,12 @@ macro_rules! checked_text {
         pub struct $name(String);
 
         impl $name {
-            pub fn new(text: impl Into<String>) -> Result<Self, $crate::Invalid> {
+            pub fn new(text: impl Into<String>) -> Result<Self, $crate::ValidationError> {
                 let text = text.into();
                 let refuse: fn(&str) -> Option<String> = $refuse;
                 match refuse(&text) {
                     None => Ok(Self(text)),
-                    Some(problem) => Err($crate::Invalid::whole($what, problem)),
+                    Some(problem) => Err($crate::ValidationError::new($what, problem)),
                 }
             }
 
@@ -27,9 +27,9 @@ macro_rules! checked_text {
         }
 
         impl TryFrom<String> for $name {
-            type Error = $crate::Invalid;
+            type Error = $crate::ValidationError;
 
-            fn try_from(text: String) -> Result<Self, $crate::Invalid> {
+            fn try_from(text: String) -> Result<Self, $crate::ValidationError> {
                 Self::new(text)
             }
         }
@@ -41,9 +41,9 @@ macro_rules! checked_text {
         }
 
         impl std::str::FromStr for $name {
-            type Err = $crate::Invalid;
+            type Err = $crate::ValidationError;
 
-            fn from_str(text: &str) -> Result<Self, $crate::Invalid> {
+            fn from_str(text: &str) -> Result<Self, $crate::ValidationError> {
                 Self::new(text)
             }
         }
@@ -60,7 +60,7 @@ pub(crate) use checked_text;
 
 /// Returns why a text is not a word of letters, digits, dots, hyphens and underscores that begins with a letter or a
 /// digit.
-pub(crate) fn refuse_word(text: &str, max_bytes: usize) -> Option<String> {
+pub(crate) fn check_identifier(text: &str, max_bytes: usize) -> Option<String> {
     let is_inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     if text.is_empty() {
         Some("is empty".to_owned())

@@ -5,8 +5,8 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Invalid;
-use crate::invalid::Checks;
+use crate::ValidationError;
+use crate::invalid::Validator;
 
 /// The time allowed for electing a new leader. If an election took longer, the crash of a leader would freeze VMs on
 /// other hosts.
@@ -31,39 +31,39 @@ pub struct TimingsFields {
 pub struct Timings(TimingsFields);
 
 impl Timings {
-    pub fn new(fields: TimingsFields) -> Result<Self, Invalid> {
+    pub fn new(fields: TimingsFields) -> Result<Self, ValidationError> {
         let TimingsFields {
             heartbeat_ms,
             freeze_after_ms,
             failover_after_ms,
         } = fields;
-        let mut checks = Checks::of("timings");
+        let mut checks = Validator::new("timings");
         checks.require_range("heartbeat_ms", heartbeat_ms, 100..=60_000);
         checks.require_range("freeze_after_ms", freeze_after_ms, 1000..=600_000);
         checks.require_range("failover_after_ms", failover_after_ms, 2000..=3_600_000);
 
-        let least = heartbeat_ms.saturating_mul(2).saturating_add(ELECTION_MS);
-        checks.require(freeze_after_ms >= least, "freeze_after_ms", || {
-            format!("is {freeze_after_ms}, but two heartbeats and an election take {least}")
+        let min_ms = heartbeat_ms.saturating_mul(2).saturating_add(ELECTION_MS);
+        checks.require(freeze_after_ms >= min_ms, "freeze_after_ms", || {
+            format!("is {freeze_after_ms}, but two heartbeats and an election take {min_ms}")
         });
-        let least = Self::least_failover_ms(freeze_after_ms);
-        let margin = least.saturating_sub(freeze_after_ms);
-        checks.require(failover_after_ms >= least, "failover_after_ms", || {
-            format!("is {failover_after_ms}, but must be at least freeze_after_ms plus {margin}, which is {least}")
+        let min_ms = Self::min_failover_ms(freeze_after_ms);
+        let margin = min_ms.saturating_sub(freeze_after_ms);
+        checks.require(failover_after_ms >= min_ms, "failover_after_ms", || {
+            format!("is {failover_after_ms}, but must be at least freeze_after_ms plus {margin}, which is {min_ms}")
         });
         checks.finish(Self(fields))
     }
 
     /// How many times longer than by default the store waits for its members: as many as a heartbeat has seconds, as far
     /// as the lease has room for an election that long.
-    pub fn store_pace(&self) -> u32 {
-        let room = (self.freeze_after_ms - 2 * self.heartbeat_ms) / ELECTION_MS;
-        (self.heartbeat_ms / 1000).min(room).clamp(1, 10) as u32
+    pub fn store_timeout_factor(&self) -> u32 {
+        let max_factor = (self.freeze_after_ms - 2 * self.heartbeat_ms) / ELECTION_MS;
+        (self.heartbeat_ms / 1000).min(max_factor).clamp(1, 10) as u32
     }
 
     /// The shortest time after which a host may be fenced if its leased VMs may execute for `freeze_after_ms`. The
     /// margin covers clocks that run at different speeds and guards that wake late.
-    pub const fn least_failover_ms(freeze_after_ms: u64) -> u64 {
+    pub const fn min_failover_ms(freeze_after_ms: u64) -> u64 {
         let quarter_ms = freeze_after_ms / 4;
         let margin_ms = if quarter_ms > MIN_MARGIN_MS {
             quarter_ms
@@ -93,9 +93,9 @@ impl Deref for Timings {
 }
 
 impl TryFrom<TimingsFields> for Timings {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(fields: TimingsFields) -> Result<Self, Invalid> {
+    fn try_from(fields: TimingsFields) -> Result<Self, ValidationError> {
         Self::new(fields)
     }
 }
@@ -149,22 +149,22 @@ mod tests {
 
     #[test]
     fn what_is_fenced_has_frozen_before_by_a_quarter_or_a_second() {
-        for (freeze, least) in [
+        for (freeze, min_ms) in [
             (1000, 2000),
             (4000, 5000),
             (4004, 5005),
             (20_000, 25_000),
             (u64::MAX, u64::MAX),
         ] {
-            assert_eq!(Timings::least_failover_ms(freeze), least);
+            assert_eq!(Timings::min_failover_ms(freeze), min_ms);
         }
     }
 
     proptest! {
         #[test]
         fn a_margin_that_is_too_small_is_refused(freeze in 4000u64..100_000, short in 1u64..1000) {
-            let least = freeze + (freeze / 4).max(MIN_MARGIN_MS);
-            let refused = Timings::new(fields(1000, freeze, least - short)).unwrap_err();
+            let min_ms = freeze + (freeze / 4).max(MIN_MARGIN_MS);
+            let refused = Timings::new(fields(1000, freeze, min_ms - short)).unwrap_err();
             prop_assert!(refused.mentions("failover_after_ms"));
         }
 
@@ -188,7 +188,7 @@ mod tests {
                 freeze_after_ms,
                 failover_after_ms: 100_000,
             };
-            assert_eq!(Timings::new(fields).unwrap().store_pace(), pace, "{fields:?}");
+            assert_eq!(Timings::new(fields).unwrap().store_timeout_factor(), pace, "{fields:?}");
         }
     }
 }

@@ -4,12 +4,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BridgeName, Invalid};
+use crate::{BridgeName, ValidationError};
 
 /// The other numbers have special meanings in a tag.
-const ALLOWED: std::ops::RangeInclusive<u16> = 1..=4094;
-const BRIDGE: &str = "pb";
-const LINK: &str = "pl";
+const VALID_IDS: std::ops::RangeInclusive<u16> = 1..=4094;
+const BRIDGE_PREFIX: &str = "pb";
+const LINK_PREFIX: &str = "pl";
 
 /// The number of a VLAN, from 1 to 4094.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -17,36 +17,38 @@ const LINK: &str = "pl";
 pub struct VlanId(u16);
 
 impl VlanId {
-    pub fn new(number: u32) -> Result<Self, Invalid> {
-        let id = u16::try_from(number).ok().filter(|id| ALLOWED.contains(id));
+    pub fn new(number: u32) -> Result<Self, ValidationError> {
+        let id = u16::try_from(number).ok().filter(|id| VALID_IDS.contains(id));
         id.map(Self).ok_or_else(|| {
-            let (first, last) = (ALLOWED.start(), ALLOWED.end());
-            Invalid::whole("VLAN", format!("is {number}, expected {first} to {last}"))
+            let (first, last) = (VALID_IDS.start(), VALID_IDS.end());
+            ValidationError::new("VLAN", format!("is {number}, expected {first} to {last}"))
         })
     }
 
     /// The bridge that each host makes for its VMs in the VLAN.
     pub fn bridge(self) -> BridgeName {
-        BridgeName::new(format!("{BRIDGE}{self}")).expect("a short word is the name of a bridge")
+        BridgeName::new(format!("{BRIDGE_PREFIX}{self}")).expect("a short word is the name of a bridge")
     }
 
     /// The interface between this bridge and a network card. It adds and removes the tags.
     pub fn link(self) -> String {
-        format!("{LINK}{self}")
+        format!("{LINK_PREFIX}{self}")
     }
 
     /// The VLAN that a bridge or an interface was made for, by its name; `None` if the name is none of ours.
-    pub fn of_link(name: &str) -> Option<Self> {
-        let digits = name.strip_prefix(BRIDGE).or_else(|| name.strip_prefix(LINK))?;
+    pub fn from_link_name(name: &str) -> Option<Self> {
+        let digits = name
+            .strip_prefix(BRIDGE_PREFIX)
+            .or_else(|| name.strip_prefix(LINK_PREFIX))?;
         let vlan = Self::new(digits.parse().ok()?).ok()?;
         (vlan.to_string() == digits).then_some(vlan)
     }
 }
 
 impl TryFrom<u32> for VlanId {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(number: u32) -> Result<Self, Invalid> {
+    fn try_from(number: u32) -> Result<Self, ValidationError> {
         Self::new(number)
     }
 }
@@ -91,7 +93,7 @@ mod tests {
             ("pbx", None),
             ("br30", None),
         ] {
-            assert_eq!(VlanId::of_link(name), expected, "{name}");
+            assert_eq!(VlanId::from_link_name(name), expected, "{name}");
         }
     }
 }

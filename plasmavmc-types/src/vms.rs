@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::invalid::Checks;
-use crate::{DiskFormat, Generation, HostId, Incarnation, Invalid, VmId, VmNumber, VmSpec, Volume};
+use crate::invalid::Validator;
+use crate::{DiskFormat, Generation, HostId, Incarnation, ValidationError, VmId, VmNumber, VmSpec, Volume};
 
 /// Bounds the size of a record.
 const MAX_FORMER_RAW_VOLUMES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PowerWanted {
+pub enum DesiredPower {
     #[default]
     On,
     Off,
@@ -20,16 +20,16 @@ pub enum PowerWanted {
 
 /// The desired state of a VM. Every change creates a new generation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "VmRecordParts", into = "VmRecordParts")]
-pub struct VmRecord(VmRecordParts);
+#[serde(try_from = "VmRecordFields", into = "VmRecordFields")]
+pub struct VmRecord(VmRecordFields);
 
-/// The fields of a record, to be filled in freely and then checked by [`VmRecord::from_parts`].
+/// The fields of a record, to be filled in freely and then checked by [`VmRecord::from_fields`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VmRecordParts {
+pub struct VmRecordFields {
     pub id: VmId,
     pub number: VmNumber,
     pub spec: VmSpec,
-    pub power: PowerWanted,
+    pub power: DesiredPower,
     pub generation: Generation,
     /// A tombstone: the VM was deleted, and the record stays until nothing of the VM can run.
     pub deleted: bool,
@@ -47,14 +47,14 @@ pub struct VmRecordParts {
     pub temporary: bool,
 }
 
-impl VmRecordParts {
+impl VmRecordFields {
     /// The first generation of a VM that is wanted on, without a creation time.
     pub fn new(id: VmId, number: VmNumber, spec: VmSpec) -> Self {
         Self {
             id,
             number,
             spec,
-            power: PowerWanted::On,
+            power: DesiredPower::On,
             generation: Generation::FIRST,
             deleted: false,
             keeps_disks: false,
@@ -72,14 +72,14 @@ fn raw_volumes_of(spec: &VmSpec) -> BTreeSet<Volume> {
 
 impl VmRecord {
     /// A new VM that is wanted on, without a creation time.
-    pub fn create(id: VmId, number: VmNumber, spec: VmSpec) -> Result<Self, Invalid> {
-        Self::from_parts(VmRecordParts::new(id, number, spec))
+    pub fn create(id: VmId, number: VmNumber, spec: VmSpec) -> Result<Self, ValidationError> {
+        Self::from_fields(VmRecordFields::new(id, number, spec))
     }
 
     /// Makes a record from its fields, for example from stored ones, and checks them.
-    pub fn from_parts(parts: VmRecordParts) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("VM record");
-        let VmRecordParts { id, spec, .. } = &parts;
+    pub fn from_fields(fields: VmRecordFields) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("VM record");
+        let VmRecordFields { id, spec, .. } = &fields;
         for (index, dependency) in spec.depends_on.iter().enumerate() {
             checks.require(dependency.vm != *id, format!("depends_on[{index}].vm"), || {
                 "is the VM itself".to_owned()
@@ -90,15 +90,15 @@ impl VmRecord {
                 checks.require(vm != id, format!("{field}[{index}]"), || "is the VM itself".to_owned());
             }
         }
-        checks.require(parts.deleted || !parts.keeps_disks, "keeps_disks", || {
+        checks.require(fields.deleted || !fields.keeps_disks, "keeps_disks", || {
             "is set, but the VM is not deleted".to_owned()
         });
-        let is_dead_and_on = parts.deleted && parts.power == PowerWanted::On;
+        let is_dead_and_on = fields.deleted && fields.power == DesiredPower::On;
         checks.require(!is_dead_and_on, "power", || "is on, but the VM is deleted".to_owned());
-        checks.require(parts.generation >= Generation::FIRST, "generation", || {
+        checks.require(fields.generation >= Generation::FIRST, "generation", || {
             "is 0".to_owned()
         });
-        checks.finish(Self(parts))
+        checks.finish(Self(fields))
     }
 
     pub fn created_at_ms(&self) -> u64 {
@@ -117,7 +117,7 @@ impl VmRecord {
         &self.0.spec
     }
 
-    pub fn power(&self) -> PowerWanted {
+    pub fn power(&self) -> DesiredPower {
         self.0.power
     }
 
@@ -135,9 +135,9 @@ impl VmRecord {
         &raw_volumes_of(self.spec()) | &self.0.former_raw_volumes
     }
 
-    pub fn with_spec(&self, spec: VmSpec) -> Result<Self, Invalid> {
+    pub fn with_spec(&self, spec: VmSpec) -> Result<Self, ValidationError> {
         let raw = self.raw_volumes();
-        let mut checks = Checks::of("VM change");
+        let mut checks = Validator::new("VM change");
         for (index, disk) in spec.disks.iter().enumerate() {
             let backing = disk.backing.iter().map(|image| (&image.location, image.format));
             for (location, format) in std::iter::once((&disk.location, disk.format)).chain(backing) {
@@ -153,10 +153,10 @@ impl VmRecord {
         let former = &raw - &raw_volumes_of(&spec);
         checks.require_at_most("removed raw disks", former.len(), MAX_FORMER_RAW_VOLUMES);
         checks.finish(())?;
-        self.changed(|parts| (parts.spec, parts.former_raw_volumes) = (spec, former))
+        self.next_generation(|fields| (fields.spec, fields.former_raw_volumes) = (spec, former))
     }
 
-    /// See [`VmRecordParts::temporary`].
+    /// See [`VmRecordFields::temporary`].
     #[must_use]
     pub fn into_temporary(mut self) -> Self {
         self.0.temporary = true;
@@ -167,13 +167,13 @@ impl VmRecord {
         self.0.temporary
     }
 
-    pub fn with_power(&self, power: PowerWanted) -> Result<Self, Invalid> {
-        self.changed(|parts| parts.power = power)
+    pub fn with_power(&self, power: DesiredPower) -> Result<Self, ValidationError> {
+        self.next_generation(|fields| fields.power = power)
     }
 
     /// The tombstone of this VM.
-    pub fn delete(&self) -> Result<Self, Invalid> {
-        self.changed(|parts| (parts.power, parts.deleted) = (PowerWanted::Off, true))
+    pub fn delete(&self) -> Result<Self, ValidationError> {
+        self.next_generation(|fields| (fields.power, fields.deleted) = (DesiredPower::Off, true))
     }
 
     /// This tombstone, with the VM's volumes kept.
@@ -184,31 +184,35 @@ impl VmRecord {
     }
 
     /// Whether the volumes of this VM are to be removed.
-    pub fn gives_up_disks(&self) -> bool {
+    pub fn deletes_disks(&self) -> bool {
         self.0.deleted && !self.0.keeps_disks
     }
 
-    fn changed(&self, change: impl FnOnce(&mut VmRecordParts)) -> Result<Self, Invalid> {
+    fn next_generation(&self, change: impl FnOnce(&mut VmRecordFields)) -> Result<Self, ValidationError> {
         if self.0.deleted {
-            return Err(Invalid::whole("VM change", "the VM is deleted, which cannot be undone"));
+            return Err(ValidationError::new(
+                "VM change",
+                "the VM is deleted, which cannot be undone",
+            ));
         }
         let next = self.0.generation.next();
-        let mut parts = self.0.clone();
-        change(&mut parts);
-        parts.generation = next.ok_or_else(|| Invalid::whole("VM change", "the generation counter is exhausted"))?;
-        Self::from_parts(parts)
+        let mut fields = self.0.clone();
+        change(&mut fields);
+        fields.generation =
+            next.ok_or_else(|| ValidationError::new("VM change", "the generation counter is exhausted"))?;
+        Self::from_fields(fields)
     }
 }
 
-impl TryFrom<VmRecordParts> for VmRecord {
-    type Error = Invalid;
+impl TryFrom<VmRecordFields> for VmRecord {
+    type Error = ValidationError;
 
-    fn try_from(parts: VmRecordParts) -> Result<Self, Invalid> {
-        Self::from_parts(parts)
+    fn try_from(fields: VmRecordFields) -> Result<Self, ValidationError> {
+        Self::from_fields(fields)
     }
 }
 
-impl From<VmRecord> for VmRecordParts {
+impl From<VmRecord> for VmRecordFields {
     fn from(record: VmRecord) -> Self {
         record.0
     }
@@ -253,7 +257,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::{Dependency, DependencyReached, VmName, VmSpecFields};
+    use crate::{Dependency, DependencyCondition, VmName, VmSpecFields};
 
     fn spec() -> VmSpec {
         VmSpec::new(VmSpecFields::new(VmName::new("a").unwrap(), 1, 64)).unwrap()
@@ -269,24 +273,24 @@ mod tests {
 
     #[test]
     fn a_new_vm_is_wanted_on() {
-        assert_eq!(record().power(), PowerWanted::On);
+        assert_eq!(record().power(), DesiredPower::On);
         assert_eq!(record().generation(), Generation::FIRST);
     }
 
     #[test]
     fn every_change_is_a_new_generation() {
-        let off = record().with_power(PowerWanted::Off).unwrap();
+        let off = record().with_power(DesiredPower::Off).unwrap();
         let bigger = off.with_spec(spec().edit(|f| f.memory_mb = 128).unwrap()).unwrap();
         assert_eq!(bigger.generation(), Generation::from_raw(3));
-        assert_eq!((bigger.power(), bigger.spec().memory_mb), (PowerWanted::Off, 128));
+        assert_eq!((bigger.power(), bigger.spec().memory_mb), (DesiredPower::Off, 128));
     }
 
     #[test]
     fn a_deleted_vm_is_off_and_stays_deleted() {
         let tombstone = record().delete().unwrap();
         assert!(tombstone.is_deleted());
-        assert_eq!(tombstone.power(), PowerWanted::Off);
-        assert!(tombstone.with_power(PowerWanted::On).is_err());
+        assert_eq!(tombstone.power(), DesiredPower::Off);
+        assert!(tombstone.with_power(DesiredPower::On).is_err());
         assert!(tombstone.delete().is_err());
         let json = serde_json::to_string(&tombstone).unwrap();
         assert_eq!(serde_json::from_str::<VmRecord>(&json).unwrap(), tombstone);
@@ -305,7 +309,7 @@ mod tests {
             |f| {
                 f.depends_on = vec![Dependency {
                     vm: id(),
-                    until: DependencyReached::Running,
+                    until: DependencyCondition::Running,
                 }]
             },
             "depends_on[0].vm",
@@ -325,36 +329,36 @@ mod tests {
 
     #[test]
     fn parts_are_checked_all_at_once_and_come_back_as_they_were() {
-        let good = VmRecordParts {
+        let good = VmRecordFields {
             created_at_ms: 17,
             ..record().into()
         };
-        let record = VmRecord::from_parts(good.clone()).unwrap();
+        let record = VmRecord::from_fields(good.clone()).unwrap();
         assert_eq!(record.created_at_ms(), 17);
-        assert_eq!(VmRecordParts::from(record), good);
-        let bad = VmRecordParts {
+        assert_eq!(VmRecordFields::from(record), good);
+        let bad = VmRecordFields {
             deleted: true,
             generation: Generation::from_raw(0),
             ..good
         };
-        let refused = VmRecord::from_parts(bad).unwrap_err();
+        let refused = VmRecord::from_fields(bad).unwrap_err();
         assert!(refused.mentions("power") && refused.mentions("generation"), "{refused}");
     }
 
     #[test]
     fn a_change_keeps_what_it_does_not_change() {
-        let before = VmRecord::from_parts(VmRecordParts {
+        let before = VmRecord::from_fields(VmRecordFields {
             created_at_ms: 17,
             ..record().into()
         })
         .unwrap();
-        let after = before.with_power(PowerWanted::Off).unwrap();
-        let expected = VmRecordParts {
-            power: PowerWanted::Off,
+        let after = before.with_power(DesiredPower::Off).unwrap();
+        let expected = VmRecordFields {
+            power: DesiredPower::Off,
             generation: Generation::from_raw(2),
             ..before.into()
         };
-        assert_eq!(VmRecordParts::from(after), expected);
+        assert_eq!(VmRecordFields::from(after), expected);
     }
 
     #[test]

@@ -16,8 +16,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
-use crate::lab::cluster::{Client, HostedCluster, bare, card_in, in_network, until};
-use crate::lab::figures::{millis, percentile, resident_mb_of};
+use crate::lab::cluster::{Client, NamespaceCluster, bare, micro_in_network, private_nic, until};
+use crate::lab::stats::{millis, percentile, process_rss_mb};
 
 const NETWORK: &str = "private";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 90, 1, 1);
@@ -65,14 +65,14 @@ impl Report {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
-    let cluster = HostedCluster::build(1)?;
+    let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
-        cluster.found().await?;
+        cluster.init().await?;
         crowd(&cluster, options).await
     })
 }
 
-async fn crowd(cluster: &HostedCluster, options: &Options) -> Result<Report> {
+async fn crowd(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
     let guests = &GUESTS[..options.guests.min(GUESTS.len())];
     let begun = Instant::now();
     let client = cluster.client(0)?;
@@ -86,12 +86,12 @@ async fn crowd(cluster: &HostedCluster, options: &Options) -> Result<Report> {
         .await?;
     vms.extend(many);
     let paused_s = begun.elapsed().as_secs_f64();
-    let sizes = cluster.qemus(0).into_iter().map(|pid| resident_mb_of(&pid.to_string()));
+    let sizes = cluster.qemus(0).into_iter().map(|pid| process_rss_mb(&pid.to_string()));
     let sizes = sizes.collect::<Result<Vec<f64>>>()?;
 
     let started = Instant::now();
     for address in guests {
-        vms.push(client.running(guest(cluster.name(0), address, guests)?).await?);
+        vms.push(client.create_running(guest(cluster.name(0), address, guests)?).await?);
     }
     for address in guests {
         let guest: Ipv4Addr = address.parse()?;
@@ -129,7 +129,7 @@ async fn one_more_ms(client: &Client, kind: &str, vms: &mut Vec<Vm>) -> Result<f
 /// Starts a VM that stays paused before its first instruction.
 async fn sleeper(client: &Client, name: String) -> Result<Vm> {
     let mut request = bare(&name);
-    request.nics = vec![card_in(NETWORK, "")];
+    request.nics = vec![private_nic(NETWORK, "")];
     request.start_paused = true;
     request.wait = true;
     let created = client.create(request).await;
@@ -147,11 +147,11 @@ fn guest(host: String, address: &str, guests: &[&str]) -> Result<CreateVmRequest
         others.join(" ")
     );
     let name = format!("guest-{}", address.replace('.', "-"));
-    in_network(&name, host, (NETWORK, address), &script)
+    micro_in_network(&name, host, (NETWORK, address), &script)
 }
 
-async fn has_met_all(cluster: &HostedCluster, guest: Ipv4Addr) -> Result<()> {
-    let socket = cluster.lab()[0].on_network(TcpSocket::new_v4)??;
+async fn has_met_all(cluster: &NamespaceCluster, guest: Ipv4Addr) -> Result<()> {
+    let socket = cluster.lab()[0].run_in_netns(TcpSocket::new_v4)??;
     let mut stream = socket.connect(SocketAddr::from((guest, 80))).await?;
     stream.write_all(b"GET /met HTTP/1.0\r\n\r\n").await?;
     let mut answer = String::new();
@@ -161,7 +161,7 @@ async fn has_met_all(cluster: &HostedCluster, guest: Ipv4Addr) -> Result<()> {
 }
 
 /// Checks that no two VMs have the same address, and that the name of each leads to its own.
-async fn check_names(cluster: &HostedCluster, vms: &[Vm]) -> Result<()> {
+async fn check_names(cluster: &NamespaceCluster, vms: &[Vm]) -> Result<()> {
     let mut addresses = BTreeSet::new();
     for vm in vms {
         let card = vm.spec.as_ref().and_then(|spec| spec.nics.first());
@@ -180,8 +180,8 @@ async fn check_names(cluster: &HostedCluster, vms: &[Vm]) -> Result<()> {
 }
 
 /// Asks the name server of the network for the address of a VM.
-async fn resolved(cluster: &HostedCluster, name: &str) -> Result<Ipv4Addr> {
-    let socket = cluster.lab()[0].on_network(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+async fn resolved(cluster: &NamespaceCluster, name: &str) -> Result<Ipv4Addr> {
+    let socket = cluster.lab()[0].run_in_netns(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     socket.set_nonblocking(true)?;
     let socket = tokio::net::UdpSocket::from_std(socket)?;
     // One question, for an IPv4 address.

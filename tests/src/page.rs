@@ -12,26 +12,29 @@ use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio::time::{interval, timeout};
 
-use crate::lab::cluster::{HostedCluster, PUBLISHER, Publisher, bare, micro, offer, small_images};
-use crate::lab::hosts::DiskPlan;
+use crate::lab::cluster::{NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare, catalogue_entry, micro, small_images};
+use crate::lab::hosts::HostDiskKind;
 
 const NODE_ENV: &str = "PLASMAVMC_NODE";
 /// One more waits outside of the cluster.
 const MEMBERS: usize = 3;
 const IMAGES: [&str; 2] = ["debian-12", "alpine"];
-const ENDS_WITHIN: Duration = Duration::from_secs(900);
+const ENDS_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Runs a script until it ends. It prints to this program's output.
 pub fn drive(script: &str) -> Result<()> {
-    let offers = IMAGES.map(|name| offer(name, &format!("{name}.qcow2"))).concat();
-    let cluster = HostedCluster::build_with_images(MEMBERS + 1, &offers)?;
+    let offers = IMAGES
+        .map(|name| catalogue_entry(name, &format!("{name}.qcow2")))
+        .concat();
+    let cluster = NamespaceCluster::build_with_images(MEMBERS + 1, &offers)?;
     cluster.run(async || {
-        let _publisher = Publisher::start(&small_images(cluster.lab().directory(), &IMAGES)?, PUBLISHER).await?;
-        cluster.found().await?;
-        let invitation = cluster.client(0)?.invitation(2).await?;
+        let _publisher =
+            Publisher::start(&small_images(cluster.lab().directory(), &IMAGES)?, PUBLISHER_ADDRESS).await?;
+        cluster.init().await?;
+        let invitation = cluster.client(0)?.create_invitation(2).await?;
         for host in 1..MEMBERS {
-            cluster.serve(host, &["--join", &invitation])?;
-            cluster.until_whole(host, host + 1).await?;
+            cluster.start_server(host, &["--join", &invitation])?;
+            cluster.until_formed(host, host + 1).await?;
         }
         run_script(&cluster, script).await
     })
@@ -39,21 +42,22 @@ pub fn drive(script: &str) -> Result<()> {
 
 /// The same on hosts that look like those of a home: they have names, and large disks that are empty.
 pub fn drive_at_home(script: &str) -> Result<()> {
-    let cluster = HostedCluster::build_named(&["attic", "cellar", "office"], DiskPlan::Limited { mib: 480 << 10 })?;
+    let cluster =
+        NamespaceCluster::build_named(&["attic", "cellar", "office"], HostDiskKind::Limited { mib: 480 << 10 })?;
     cluster.run(async || {
         cluster.form().await?;
         run_script(&cluster, script).await
     })
 }
 
-async fn run_script(cluster: &HostedCluster, script: &str) -> Result<()> {
+async fn run_script(cluster: &NamespaceCluster, script: &str) -> Result<()> {
     let socket = cluster.lab().directory().join("requests");
     let requests = UnixListener::bind(&socket)?;
     let boot = micro("any", "")?.direct_boot.context("the micro guest has no kernel")?;
     let lab = json!({
-        "servers": (0..MEMBERS).map(|host| cluster.api(host)).collect::<Vec<_>>(),
-        "cli": cluster.programs().cli, "authority": cluster.authority(0),
-        "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER,
+        "servers": (0..MEMBERS).map(|host| cluster.api_address(host)).collect::<Vec<_>>(),
+        "cli": cluster.programs().cli, "authority": cluster.ca_dir(0),
+        "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER_ADDRESS,
         "micro": ["--kernel", boot.kernel, "--initrd", boot.initrd, "--cmdline", boot.cmdline],
     });
     let mut node = Command::new(std::env::var_os(NODE_ENV).unwrap_or_else(|| "node".into()));
@@ -67,13 +71,13 @@ async fn run_script(cluster: &HostedCluster, script: &str) -> Result<()> {
         .spawn()
         .context("Node.js is missing: run `cargo xtask setup`")?;
     tokio::select! {
-        ended = timeout(ENDS_WITHIN, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
+        ended = timeout(ENDS_TIMEOUT, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
         answered = answer(cluster, requests) => answered?,
     }
     Ok(())
 }
 
-async fn answer(cluster: &HostedCluster, requests: UnixListener) -> Result<()> {
+async fn answer(cluster: &NamespaceCluster, requests: UnixListener) -> Result<()> {
     loop {
         let mut script = BufReader::new(requests.accept().await?.0);
         let mut line = String::new();
@@ -83,12 +87,12 @@ async fn answer(cluster: &HostedCluster, requests: UnixListener) -> Result<()> {
     }
 }
 
-async fn carry_out(cluster: &HostedCluster, words: &[&str]) -> Result<Value> {
+async fn carry_out(cluster: &NamespaceCluster, words: &[&str]) -> Result<Value> {
     let number = words.get(1).context("a request has no number")?.parse::<usize>()?;
     match words {
         ["power-cut", _] => cluster.lab()[number].power_cut()?,
         ["power-on", _] => cluster.boot(number)?,
-        ["join", _, invitation] => cluster.serve(number, &["--join", invitation])?,
+        ["join", _, invitation] => cluster.start_server(number, &["--join", invitation])?,
         ["pid", _] => return Ok(json!(cluster.server(number).map(|server| server.pid()))),
         ["create-vms", _] => {
             let client = cluster.client(1)?;
@@ -108,7 +112,7 @@ async fn carry_out(cluster: &HostedCluster, words: &[&str]) -> Result<Value> {
 }
 
 /// Changes the memory of so many VMs, one after the other.
-async fn change_vms(cluster: &HostedCluster, vms: usize, per_second: u32) -> Result<()> {
+async fn change_vms(cluster: &NamespaceCluster, vms: usize, per_second: u32) -> Result<()> {
     let client = cluster.client(1)?;
     let mut turns = interval(Duration::from_secs(1) / per_second);
     for vm in 0..vms {

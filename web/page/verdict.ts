@@ -21,7 +21,7 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
   const wanted = vms.filter((vm) => vm.powerOn && !vm.deleting);
   const missing = wanted.filter(({ state }) => state !== Vm_State.RUNNING && state !== Vm_State.MIGRATING);
   // The cluster waits some seconds before it gives a host up. The user need not.
-  const isLate = (host: Host) => hostState(host)[1] === 'good' && host.lastHeardMs > status.heartbeatMs * 2n + 500n;
+  const isLate = (host: Host) => hostState(host)[1] === 'good' && host.heartbeatAgeMs > status.heartbeatMs * 2n + 500n;
   const dead = hosts.filter((host) => hostState(host)[1] === 'bad' || isLate(host)).map(({ name }) => name);
   const [obstacle, advice] = againstFailover(status, dead);
   const isBad = dead.length > 0 || missing.some((vm) => vmState(vm)[1] === 'bad');

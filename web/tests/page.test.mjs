@@ -98,7 +98,7 @@ step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
   const [cookie] = await page.context().cookies();
   assert.deepEqual([cookie.httpOnly, cookie.secure, cookie.sameSite], [true, true, 'Strict']);
   await cli(
-    'vm create web --vcpus 1 --memory 128M --disk pool=default,size=16M --copies 2 --prefer-host h2 --nic network=private',
+    'vm create web --vcpus 1 --memory 128M --disk pool=default,size=16M --replicas 2 --prefer-host h2 --nic network=private',
     { more: lab.micro },
   );
 
@@ -305,7 +305,7 @@ step('images and networks are added and deleted', async () => {
 
 step('a snapshot is taken, reverted to and deleted, and a backup is made', async () => {
   // Its disk is created at the first start. After that it stays off, so that no guest has to boot.
-  await cli('vm create files --vcpus 1 --memory 128M --disk pool=default,size=16M,format=qcow2 --copies 1', {
+  await cli('vm create files --vcpus 1 --memory 128M --disk pool=default,size=16M,format=qcow2 --replicas 1', {
     more: lab.micro,
   });
   await cli('vm stop files --force');

@@ -11,7 +11,7 @@ const VMS = {
 };
 
 for (const [name, [vcpus, memory]] of Object.entries(VMS)) {
-  const hardware = `--vcpus ${vcpus} --memory ${memory} --disk pool=default,size=1G --copies 2 --nic network=private`;
+  const hardware = `--vcpus ${vcpus} --memory ${memory} --disk pool=default,size=1G --replicas 2 --nic network=private`;
   await cli(`vm create ${name} ${hardware} --wait=agent`, { more: lab.micro });
 }
 const browser = await launch();

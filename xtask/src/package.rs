@@ -325,7 +325,7 @@ mod tests {
             "After=plasmavmc-server.service network-online.target remote-fs.target",
             "Type=oneshot",
             "RemainAfterExit=yes",
-            "ExecStop=/usr/bin/plasmavmc host prepare-shutdown --this-host --within 90s",
+            "ExecStop=/usr/bin/plasmavmc host prepare-shutdown --this-host --guest-timeout 90s",
             "ExecStopPost=/usr/bin/plasmavmc-server end-vms",
         ] {
             assert!(unit.lines().any(|line| line == needed), "{needed} is missing");

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use chainfire::kv::Limits;
+use chainfire::kv::KvLimits;
 use chainfire::metrics::Metrics;
-use chainfire::node::{Node, NodeOptions, Start};
-use chainfire::raft::timing::Timing;
+use chainfire::node::{Node, NodeOptions, StartMode};
+use chainfire::raft::timing::RaftTiming;
 use chainfire::service::Server;
-use chainfire::transport::Accepts;
+use chainfire::transport::AcceptMode;
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
@@ -50,13 +50,13 @@ struct Args {
 
 /// The number of threads for clients and for replication. They are separate so that client load does not delay
 /// heartbeats. On machines with few processors, a second thread costs more wake-ups than it saves.
-fn threads() -> (usize, usize) {
+fn thread_counts() -> (usize, usize) {
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     ((processors / 2).clamp(1, 4), (processors / 2).clamp(1, 2))
 }
 
 /// The process exits after this time even if the shutdown is not complete.
-const STOP_DEADLINE: Duration = Duration::from_millis(1800);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1800);
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
@@ -67,8 +67,8 @@ fn main() -> anyhow::Result<()> {
         .with_ansi(false)
         .with_env_filter(filter)
         .init();
-    chainfire::descriptors::raise_limit();
-    let (for_clients, for_replication) = threads();
+    chainfire::fd_limit::raise_limit();
+    let (for_clients, for_replication) = thread_counts();
     let clients = runtime("chainfire-client", for_clients)?;
     let replication = runtime("chainfire-raft", for_replication)?;
     let outcome = clients.block_on(serve(args, replication.handle().clone()));
@@ -96,15 +96,15 @@ async fn serve(args: Args, replication: tokio::runtime::Handle) -> anyhow::Resul
         directory: args.dir.clone(),
         name: args.name.clone().unwrap_or_else(|| advertise.clone()),
         advertise,
-        start: start_of(&args),
-        limits: Limits::default(),
-        timing: Timing::default(),
+        start: start_mode(&args),
+        limits: KvLimits::default(),
+        timing: RaftTiming::default(),
         disk_reserve_bytes: 64 << 20,
         tls: None,
         shares_port: true,
     };
     let node = Node::start(options, metrics, replication).await?;
-    let server = match Server::start(node.clone(), &args.listen, Accepts::Plain).await {
+    let server = match Server::start(node.clone(), &args.listen, AcceptMode::Plain).await {
         Ok(server) => server,
         Err(error) => {
             node.shutdown().await;
@@ -112,24 +112,24 @@ async fn serve(args: Args, replication: tokio::runtime::Handle) -> anyhow::Resul
         }
     };
     tracing::info!(address = %server.address(), id = node.id(), "serving");
-    let ended = wait_for_end(&node).await?;
+    let ended = wait_for_shutdown(&node).await?;
     let stopping = async {
         server.stop().await;
         node.shutdown().await;
     };
-    if tokio::time::timeout(STOP_DEADLINE, stopping).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, stopping).await.is_err() {
         tracing::warn!("stopped without waiting any longer; nothing acknowledged is lost");
     }
     ended
 }
 
 /// Returns on a signal, or with an error if the node stopped by itself.
-async fn wait_for_end(node: &Node) -> anyhow::Result<anyhow::Result<()>> {
+async fn wait_for_shutdown(node: &Node) -> anyhow::Result<anyhow::Result<()>> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut phase = node.phase();
-    let stopped = phase.wait_for(|phase| matches!(phase, chainfire::node::Phase::Stopped));
+    let stopped = phase.wait_for(|phase| matches!(phase, chainfire::node::NodePhase::Stopped));
     Ok(tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -137,13 +137,13 @@ async fn wait_for_end(node: &Node) -> anyhow::Result<anyhow::Result<()>> {
     })
 }
 
-fn start_of(args: &Args) -> Start {
+fn start_mode(args: &Args) -> StartMode {
     if args.init {
-        Start::Found
+        StartMode::Bootstrap
     } else if args.join.is_empty() {
-        Start::Resume
+        StartMode::Resume
     } else {
-        Start::Join {
+        StartMode::Join {
             via: args.join.clone(),
             as_learner: false,
         }

@@ -18,16 +18,16 @@ pub enum KvError {
     TxnTooManyOps { ops: usize, limit: usize },
     #[error("the transaction is too large: {bytes} bytes (limit: {limit}); split it")]
     TxnTooLarge { bytes: usize, limit: usize },
-    #[error("a page of {asked} keys is too large (limit: {limit}); request smaller pages")]
-    PageTooLarge { asked: usize, limit: usize },
+    #[error("a page of {requested} keys is too large (limit: {limit}); request smaller pages")]
+    PageTooLarge { requested: usize, limit: usize },
     #[error("the continuation key is not under the prefix")]
     AfterOutsidePrefix,
     #[error(
-        "revision {asked} is compacted: this member keeps history after revision {compacted}; read again without a revision"
+        "revision {requested} is compacted: this member keeps history after revision {compacted}; read again without a revision"
     )]
-    Compacted { asked: Revision, compacted: Revision },
-    #[error("revision {asked} does not exist yet; the store is at {current}")]
-    FutureRevision { asked: Revision, current: Revision },
+    Compacted { requested: Revision, compacted: Revision },
+    #[error("revision {requested} does not exist yet; the store is at {current}")]
+    FutureRevision { requested: Revision, current: Revision },
     #[error(
         "the watch fell behind: it needs revision {needed}, history begins after {compacted}; \
          list again and restart the watch"

@@ -4,7 +4,7 @@ use super::{KvError, Op, RangeQuery, Txn};
 
 /// The limits of a store. All members of a cluster should have the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct KvLimits {
     pub key_bytes: usize,
     pub value_bytes: usize,
     /// Compares and operations of both branches combined.
@@ -23,7 +23,7 @@ pub struct Limits {
     pub clients: usize,
 }
 
-impl Default for Limits {
+impl Default for KvLimits {
     fn default() -> Self {
         Self {
             key_bytes: 1024,
@@ -39,7 +39,7 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl KvLimits {
     pub fn check_key(&self, key: &[u8]) -> Result<(), KvError> {
         if key.is_empty() {
             return Err(KvError::EmptyKey);
@@ -102,7 +102,7 @@ impl Limits {
         }
         if query.limit > self.page_keys {
             return Err(KvError::PageTooLarge {
-                asked: query.limit,
+                requested: query.limit,
                 limit: self.page_keys,
             });
         }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
     use crate::kv::{Compare, Relation};
 
-    const LIMITS: Limits = Limits {
+    const LIMITS: KvLimits = KvLimits {
         key_bytes: 4,
         value_bytes: 10,
         txn_ops: 3,
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(LIMITS.check_range(&ask(5)), Ok(5));
         assert_eq!(
             LIMITS.check_range(&ask(6)),
-            Err(KvError::PageTooLarge { asked: 6, limit: 5 })
+            Err(KvError::PageTooLarge { requested: 6, limit: 5 })
         );
     }
 

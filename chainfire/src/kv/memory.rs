@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::{
-    Consistency, Event, EventKind, GetAnswer, Key, KeyValue, Kv, KvError, Limits, Op, OpResult, RangeAnswer,
-    RangeQuery, Revision, Txn, TxnAnswer, Value, WatchBatch, WatchStream,
+    Consistency, Event, EventKind, GetResult, Key, KeyValue, Kv, KvError, KvLimits, Op, OpResult, RangePage,
+    RangeQuery, Revision, Txn, TxnResult, Value, WatchBatch, WatchStream,
 };
 
 /// A watch batch ends after this many events. Its last revision is still delivered completely.
@@ -27,18 +27,18 @@ const BOOKMARK_REVISIONS: u64 = 100;
 pub struct MemoryKv {
     history: Arc<Mutex<History>>,
     /// Publishes the current revision to watches.
-    announced: watch::Sender<Revision>,
-    limits: Limits,
-    free_watches: Arc<Semaphore>,
+    latest_revision: watch::Sender<Revision>,
+    limits: KvLimits,
+    watch_permits: Arc<Semaphore>,
 }
 
 impl MemoryKv {
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: KvLimits) -> Self {
         Self {
             history: Arc::default(),
-            announced: watch::Sender::new(0),
+            latest_revision: watch::Sender::new(0),
             limits,
-            free_watches: Arc::new(Semaphore::new(limits.watches)),
+            watch_permits: Arc::new(Semaphore::new(limits.watches)),
         }
     }
 
@@ -50,52 +50,52 @@ impl MemoryKv {
 
 impl Default for MemoryKv {
     fn default() -> Self {
-        Self::new(Limits::default())
+        Self::new(KvLimits::default())
     }
 }
 
 #[async_trait]
 impl Kv for MemoryKv {
-    async fn get(&self, key: Key, _consistency: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, key: Key, _consistency: Consistency) -> Result<GetResult, KvError> {
         self.limits.check_key(&key)?;
         let history = self.history.lock();
-        Ok(GetAnswer {
+        Ok(GetResult {
             revision: history.revision,
             kv: history.at(&key, history.revision).cloned(),
         })
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         let page_keys = self.limits.check_range(&query)?;
         self.history.lock().range(&query, page_keys, self.limits.page_bytes)
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         self.limits.check_txn(&txn)?;
         let mut history = self.history.lock();
         let answer = history.run(&txn);
         // Publish under the lock, so that revisions reach watches in order.
-        self.announced.send_replace(history.revision);
+        self.latest_revision.send_replace(history.revision);
         Ok(answer)
     }
 
     async fn watch(&self, prefix: Key, from: Revision) -> Result<WatchStream, KvError> {
         self.limits.check_prefix(&prefix)?;
-        let place = Arc::clone(&self.free_watches)
+        let permit = Arc::clone(&self.watch_permits)
             .try_acquire_owned()
             .map_err(|_| KvError::TooMany {
                 what: "watches",
                 limit: self.limits.watches,
             })?;
-        let announced = self.announced.subscribe();
-        let next = self.history.lock().first_watched(from)?;
+        let latest_revision = self.latest_revision.subscribe();
+        let next = self.history.lock().watch_start(from)?;
         let watcher = Watcher {
             history: Arc::clone(&self.history),
-            announced,
+            latest_revision,
             prefix,
             next,
             bookmarked: None,
-            _place: place,
+            _permit: permit,
         };
         Ok(stream::unfold(Some(watcher), Watcher::step).boxed())
     }
@@ -103,7 +103,7 @@ impl Kv for MemoryKv {
 
 /// One version of a key: its row, or that it was deleted.
 #[derive(Debug)]
-struct Version {
+struct KeyVersion {
     since: Revision,
     row: Option<KeyValue>,
 }
@@ -114,7 +114,7 @@ struct History {
     /// The history before this revision has been dropped.
     compacted: Revision,
     /// The versions of every key, oldest first.
-    versions: BTreeMap<Key, Vec<Version>>,
+    versions: BTreeMap<Key, Vec<KeyVersion>>,
     /// The changes of every revision, by key.
     changes: BTreeMap<Revision, Vec<Event>>,
 }
@@ -125,30 +125,30 @@ impl History {
         versions.iter().rfind(|version| version.since <= revision)?.row.as_ref()
     }
 
-    fn check_revision(&self, asked: Revision) -> Result<(), KvError> {
-        if asked > self.revision {
+    fn check_revision(&self, requested: Revision) -> Result<(), KvError> {
+        if requested > self.revision {
             return Err(KvError::FutureRevision {
-                asked,
+                requested,
                 current: self.revision,
             });
         }
-        if asked < self.compacted {
+        if requested < self.compacted {
             return Err(KvError::Compacted {
-                asked,
+                requested,
                 compacted: self.compacted,
             });
         }
         Ok(())
     }
 
-    fn range(&self, query: &RangeQuery, page_keys: usize, page_bytes: usize) -> Result<RangeAnswer, KvError> {
+    fn range(&self, query: &RangeQuery, page_keys: usize, page_bytes: usize) -> Result<RangePage, KvError> {
         let revision = if query.revision == 0 {
             self.revision
         } else {
             query.revision
         };
         self.check_revision(revision)?;
-        let mut page = RangeAnswer {
+        let mut page = RangePage {
             revision,
             kvs: Vec::new(),
             more: false,
@@ -173,13 +173,13 @@ impl History {
         Ok(page)
     }
 
-    fn run(&mut self, txn: &Txn) -> TxnAnswer {
+    fn run(&mut self, txn: &Txn) -> TxnResult {
         let succeeded = txn
             .compares
             .iter()
             .all(|compare| compare.holds(self.at(&compare.key, self.revision)));
         let ops = if succeeded { &txn.success } else { &txn.failure };
-        let mut draft = Draft {
+        let mut draft = TxnOverlay {
             history: self,
             revision: self.revision + 1,
             rows: BTreeMap::new(),
@@ -190,28 +190,28 @@ impl History {
             self.revision += 1;
             for (key, row) in rows {
                 let since = self.revision;
-                self.versions.entry(key).or_default().push(Version { since, row });
+                self.versions.entry(key).or_default().push(KeyVersion { since, row });
             }
             self.changes.insert(self.revision, events);
         }
-        TxnAnswer {
+        TxnResult {
             succeeded,
             revision: self.revision,
             results,
         }
     }
 
-    fn first_watched(&self, from: Revision) -> Result<Revision, KvError> {
+    fn watch_start(&self, from: Revision) -> Result<Revision, KvError> {
         let next = self.revision + 1;
         if from > next {
             return Err(KvError::FutureRevision {
-                asked: from,
+                requested: from,
                 current: self.revision,
             });
         }
         if from != 0 && from <= self.compacted {
             return Err(KvError::Compacted {
-                asked: from,
+                requested: from,
                 compacted: self.compacted,
             });
         }
@@ -221,7 +221,7 @@ impl History {
     fn compact(&mut self, revision: Revision) -> Result<(), KvError> {
         if revision > self.revision {
             return Err(KvError::FutureRevision {
-                asked: revision,
+                requested: revision,
                 current: self.revision,
             });
         }
@@ -241,45 +241,45 @@ impl History {
 }
 
 /// The effects of a transaction so far, on top of the history.
-struct Draft<'a> {
+struct TxnOverlay<'a> {
     history: &'a History,
     /// The revision that the transaction creates if it changes anything.
     revision: Revision,
     rows: BTreeMap<Key, Option<KeyValue>>,
 }
 
-impl Draft<'_> {
-    fn before(&self, key: &Key) -> Option<&KeyValue> {
+impl TxnOverlay<'_> {
+    fn committed(&self, key: &Key) -> Option<&KeyValue> {
         self.history.at(key, self.history.revision)
     }
 
-    fn now(&self, key: &Key) -> Option<&KeyValue> {
+    fn current(&self, key: &Key) -> Option<&KeyValue> {
         match self.rows.get(key) {
             Some(row) => row.as_ref(),
-            None => self.before(key),
+            None => self.committed(key),
         }
     }
 
     fn run(&mut self, op: &Op) -> OpResult {
         match op {
-            Op::Get { key } => OpResult::Got(self.now(key).cloned()),
+            Op::Get { key } => OpResult::Read(self.current(key).cloned()),
             Op::Put { key, value } => {
                 self.put(key, value);
-                OpResult::Touched(1)
+                OpResult::Affected(1)
             }
-            Op::Delete { key } => OpResult::Touched(self.delete(key)),
+            Op::Delete { key } => OpResult::Affected(self.delete(key)),
             Op::DeletePrefix { prefix } => {
                 let mut keys: Vec<Key> = self.history.versions.keys().cloned().collect();
                 keys.extend(self.rows.keys().cloned());
                 keys.retain(|key| key.starts_with(prefix));
                 // A key that is listed twice no longer exists the second time.
-                OpResult::Touched(keys.iter().map(|key| self.delete(key)).sum())
+                OpResult::Affected(keys.iter().map(|key| self.delete(key)).sum())
             }
         }
     }
 
     fn put(&mut self, key: &Key, value: &Value) {
-        let (create_revision, version) = match self.now(key) {
+        let (create_revision, version) = match self.current(key) {
             None => (self.revision, 1),
             // Two puts in one transaction count as one change.
             Some(row) if row.mod_revision == self.revision => (row.create_revision, row.version),
@@ -296,7 +296,7 @@ impl Draft<'_> {
     }
 
     fn delete(&mut self, key: &Key) -> u64 {
-        if self.now(key).is_none() {
+        if self.current(key).is_none() {
             return 0;
         }
         self.rows.insert(key.clone(), None);
@@ -333,12 +333,12 @@ impl Draft<'_> {
 /// One watch: a position in the history, so that it needs no queue of its own.
 struct Watcher {
     history: Arc<Mutex<History>>,
-    announced: watch::Receiver<Revision>,
+    latest_revision: watch::Receiver<Revision>,
     prefix: Key,
     next: Revision,
     /// The end of the last batch; `None` before the first bookmark.
     bookmarked: Option<Revision>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Watcher {
@@ -347,7 +347,7 @@ impl Watcher {
         loop {
             match watcher.poll_history() {
                 Ok(Some(batch)) => return Some((Ok(batch), Some(watcher))),
-                Ok(None) => watcher.announced.changed().await.ok()?,
+                Ok(None) => watcher.latest_revision.changed().await.ok()?,
                 Err(error) => return Some((Err(error), None)),
             }
         }
@@ -355,7 +355,7 @@ impl Watcher {
 
     /// The next batch that can be delivered now, if any.
     fn poll_history(&mut self) -> Result<Option<WatchBatch>, KvError> {
-        self.announced.mark_unchanged();
+        self.latest_revision.mark_unchanged();
         let Some(bookmarked) = self.bookmarked else {
             return Ok(Some(self.batch(Vec::new())));
         };
@@ -376,8 +376,8 @@ impl Watcher {
                 break;
             }
         }
-        let worth_telling = !events.is_empty() || self.next >= bookmarked + BOOKMARK_REVISIONS;
-        Ok(worth_telling.then(|| self.batch(events)))
+        let should_send = !events.is_empty() || self.next >= bookmarked + BOOKMARK_REVISIONS;
+        Ok(should_send.then(|| self.batch(events)))
     }
 
     fn batch(&mut self, events: Vec<Event>) -> WatchBatch {

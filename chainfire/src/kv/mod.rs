@@ -24,10 +24,10 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 
 pub use error::KvError;
-pub use limits::Limits;
+pub use limits::KvLimits;
 pub use model::{
-    Compare, CompareTarget, Consistency, Event, EventKind, GetAnswer, Key, KeyValue, Op, OpResult, RangeAnswer,
-    RangeQuery, Relation, Revision, Txn, TxnAnswer, Value, WatchBatch, prefix_end,
+    Compare, CompareTarget, Consistency, Event, EventKind, GetResult, Key, KeyValue, Op, OpResult, RangePage,
+    RangeQuery, Relation, Revision, Txn, TxnResult, Value, WatchBatch, prefix_end,
 };
 
 /// The changes of one watch, in order. Ends with an error, or with `None` when the store shuts down.
@@ -37,14 +37,14 @@ pub type WatchStream = BoxStream<'static, Result<WatchBatch, KvError>>;
 #[async_trait]
 pub trait Kv: Send + Sync + fmt::Debug + 'static {
     /// Reads one key.
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError>;
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError>;
 
     /// Reads the keys under a prefix, a page at a time.
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError>;
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError>;
 
     /// Runs a transaction. After [`KvError::OutcomeUnknown`], it may or may not have been carried out; every other
     /// error means that nothing was changed.
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError>;
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError>;
 
     /// Streams the changes under `prefix`, starting with revision `from` (0: with the next change). The first item is a
     /// bookmark without events that states where the watch begins.
@@ -58,6 +58,6 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     /// Deletes one key and returns the revision and whether the key existed.
     async fn delete(&self, key: Key) -> Result<(Revision, bool), KvError> {
         let answer = self.txn(Txn::delete(key)).await?;
-        Ok((answer.revision, answer.touched() > 0))
+        Ok((answer.revision, answer.affected_keys() > 0))
     }
 }

@@ -34,7 +34,7 @@ pub enum Consistency {
 
 /// The answer to a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GetAnswer {
+pub struct GetResult {
     /// The revision of the store that the answer reflects.
     pub revision: Revision,
     pub kv: Option<KeyValue>,
@@ -65,7 +65,7 @@ impl RangeQuery {
     }
 
     /// The query for the page after `page`, at the same revision; `None` if `page` is the last one.
-    pub fn next_page(&self, page: &RangeAnswer) -> Option<Self> {
+    pub fn next_page(&self, page: &RangePage) -> Option<Self> {
         if !page.more {
             return None;
         }
@@ -80,7 +80,7 @@ impl RangeQuery {
 
 /// One page.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RangeAnswer {
+pub struct RangePage {
     /// The revision that this page reflects, like every other page of the same range.
     pub revision: Revision,
     pub kvs: Vec<KeyValue>,
@@ -182,8 +182,8 @@ impl Op {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpResult {
     /// The number of keys that a put (1) or a delete changed.
-    Touched(u64),
-    Got(Option<KeyValue>),
+    Affected(u64),
+    Read(Option<KeyValue>),
 }
 
 /// A transaction. If every compare holds, it runs `success`, otherwise `failure`: the whole branch, as one revision.
@@ -232,7 +232,7 @@ impl Txn {
 
 /// The answer to a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TxnAnswer {
+pub struct TxnResult {
     /// All compares held and `success` ran.
     pub succeeded: bool,
     /// The revision that this transaction created, or the current one if it changed nothing.
@@ -241,14 +241,14 @@ pub struct TxnAnswer {
     pub results: Vec<OpResult>,
 }
 
-impl TxnAnswer {
+impl TxnResult {
     /// The number of keys that the puts and deletes changed.
-    pub fn touched(&self) -> u64 {
+    pub fn affected_keys(&self) -> u64 {
         self.results
             .iter()
             .map(|result| match result {
-                OpResult::Touched(count) => *count,
-                OpResult::Got(_) => 0,
+                OpResult::Affected(count) => *count,
+                OpResult::Read(_) => 0,
             })
             .sum()
     }

@@ -21,7 +21,7 @@ pub const FORMAT_VERSION: u32 = 1;
 const FORMAT_PREFIX: &str = "chainfire-log ";
 /// How many of the newest chunks may be damaged. A new chunk begins only after the previous one was synced, but the
 /// newest may itself have been truncated and followed by a new one.
-const CHUNKS_IN_DOUBT: usize = 2;
+const SUSPECT_CHUNKS: usize = 2;
 const COPY_BYTES: usize = 256 * 1024;
 
 /// A directory that this process has locked until this value is dropped.
@@ -104,7 +104,7 @@ impl LogDirectory {
     /// After a failed sync, the kernel may hold pages that it considers written although they are not on the disk: a
     /// log opened from them would promise data that a power failure can undo. Rewriting the chunks either syncs them or
     /// reports the failure.
-    pub fn rewrite_chunks_in_doubt(&self) -> io::Result<()> {
+    pub fn rewrite_suspect_chunks(&self) -> io::Result<()> {
         let mut chunks = Vec::new();
         match fs::read_dir(self.chunks()) {
             Ok(entries) => {
@@ -120,7 +120,7 @@ impl LogDirectory {
             Err(error) => return Err(error),
         }
         chunks.sort();
-        for chunk in chunks.iter().rev().take(CHUNKS_IN_DOUBT) {
+        for chunk in chunks.iter().rev().take(SUSPECT_CHUNKS) {
             rewrite(chunk)?;
         }
         File::open(self.chunks())?.sync_all()?;

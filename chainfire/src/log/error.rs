@@ -21,7 +21,10 @@ pub enum OpenError {
          new ID",
         directory.display()
     )]
-    RolledBack { directory: PathBuf, evidence: Rollback },
+    RolledBack {
+        directory: PathBuf,
+        evidence: RollbackEvidence,
+    },
     #[error("no space left for the log in {}: {source}", directory.display())]
     DiskFull {
         directory: PathBuf,
@@ -38,7 +41,7 @@ pub enum OpenError {
 
 /// The evidence that a log is older than it was, or may be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Rollback {
+pub enum RollbackEvidence {
     #[error("{what} is {found}, but {durable} had been synced to disk")]
     Regressed {
         what: &'static str,
@@ -61,7 +64,7 @@ impl OpenError {
                 directory,
                 detail: source.to_string(),
             },
-            kind if is_out_of_room(kind) => OpenError::DiskFull { directory, source },
+            kind if is_out_of_space(kind) => OpenError::DiskFull { directory, source },
             _ => OpenError::Io { directory, source },
         }
     }
@@ -72,12 +75,12 @@ impl OpenError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the log stopped: {detail}")]
 pub struct LogFailure {
-    pub kind: FailureKind,
+    pub kind: LogFailureKind,
     pub detail: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FailureKind {
+pub enum LogFailureKind {
     /// The limit of disk space, quota or file size is reached. This goes away when there is room.
     DiskFull,
     /// An entry exceeds the limit of the log, which is a bug in the proposer.
@@ -89,8 +92,8 @@ pub enum FailureKind {
 impl LogFailure {
     pub(super) fn from_io(error: &io::Error) -> Self {
         let kind = match error.kind() {
-            kind if is_out_of_room(kind) => FailureKind::DiskFull,
-            _ => FailureKind::Io,
+            kind if is_out_of_space(kind) => LogFailureKind::DiskFull,
+            _ => LogFailureKind::Io,
         };
         Self {
             kind,
@@ -100,14 +103,14 @@ impl LogFailure {
 
     pub(super) fn into_io(self) -> io::Error {
         let kind = match self.kind {
-            FailureKind::DiskFull => io::ErrorKind::StorageFull,
-            FailureKind::TooLarge | FailureKind::Io => io::ErrorKind::Other,
+            LogFailureKind::DiskFull => io::ErrorKind::StorageFull,
+            LogFailureKind::TooLarge | LogFailureKind::Io => io::ErrorKind::Other,
         };
         io::Error::new(kind, self.to_string())
     }
 }
 
-fn is_out_of_room(kind: io::ErrorKind) -> bool {
+fn is_out_of_space(kind: io::ErrorKind) -> bool {
     matches!(
         kind,
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge

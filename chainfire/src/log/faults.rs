@@ -19,23 +19,23 @@ use raft_log::api::raft_log_writer::RaftLogWriter;
 #[cfg(feature = "faults")]
 use super::payload::{StoredLogId, StoredPayload};
 #[cfg(feature = "faults")]
-use super::{flush::Waiter, writer::Writer};
+use super::{flush::SyncWaiter, writer::LogWriter};
 #[cfg(feature = "faults")]
 use crate::types::TypeConfig;
 
 /// The faults requested by environment variables.
 #[derive(Debug, Default)]
-pub struct Faults {
+pub struct LogFaults {
     #[cfg(feature = "faults")]
     delay: Duration,
     #[cfg(feature = "faults")]
-    lies: bool,
+    acks_before_sync: bool,
     #[cfg(feature = "faults")]
     write_is_due: AtomicBool,
 }
 
 #[cfg(not(feature = "faults"))]
-impl Faults {
+impl LogFaults {
     pub fn from_environment() -> Self {
         Self {}
     }
@@ -44,7 +44,7 @@ impl Faults {
 }
 
 #[cfg(feature = "faults")]
-impl Faults {
+impl LogFaults {
     /// `CHAINFIRE_FAULT_LOG_DELAY_MS`: delays each sync by this time. `CHAINFIRE_FAULT_BREAK=ack-before-fsync`:
     /// acknowledges appends before they are written.
     pub fn from_environment() -> Self {
@@ -54,7 +54,7 @@ impl Faults {
             .unwrap_or(0);
         Self {
             delay: Duration::from_millis(delay_ms),
-            lies: std::env::var("CHAINFIRE_FAULT_BREAK").is_ok_and(|name| name == "ack-before-fsync"),
+            acks_before_sync: std::env::var("CHAINFIRE_FAULT_BREAK").is_ok_and(|name| name == "ack-before-fsync"),
             write_is_due: AtomicBool::new(false),
         }
     }
@@ -67,8 +67,8 @@ impl Faults {
         }
     }
 
-    pub fn lies(&self) -> bool {
-        self.lies
+    pub fn acks_before_sync(&self) -> bool {
+        self.acks_before_sync
     }
 }
 
@@ -78,21 +78,21 @@ impl Faults {
     clippy::disallowed_methods,
     reason = "a lie that is told on purpose, by a thread that nobody waits for"
 )]
-pub fn append_and_lie(
-    writer: &Arc<Writer>,
+pub fn append_without_sync(
+    writer: &Arc<LogWriter>,
     entries: Vec<(StoredLogId, StoredPayload)>,
     callback: LogFlushed<TypeConfig>,
 ) -> io::Result<()> {
-    const AT_LEAST: Duration = Duration::from_millis(50);
+    const MIN_DELAY: Duration = Duration::from_millis(50);
     writer.submit(None, |log| log.append(entries).map(drop))?;
     callback.log_io_completed(Ok(()));
     if !writer.faults().write_is_due.swap(true, Ordering::AcqRel) {
         let writer = Arc::clone(writer);
         std::thread::spawn(move || {
-            std::thread::sleep(writer.faults().delay.max(AT_LEAST));
+            std::thread::sleep(writer.faults().delay.max(MIN_DELAY));
             writer.faults().write_is_due.store(false, Ordering::Release);
             let (answer, _) = tokio::sync::oneshot::channel();
-            writer.submit(Some(Waiter::Order(answer)), |_| Ok(()))
+            writer.submit(Some(SyncWaiter::Caller(answer)), |_| Ok(()))
         });
     }
     Ok(())

@@ -7,72 +7,72 @@ use std::time::Instant;
 use openraft::storage::LogFlushed;
 use tokio::sync::oneshot;
 
-use super::ahead::Debt;
-use super::watermark::Mark;
-use super::writer::Writer;
+use super::sync_gate::PendingSync;
+use super::watermark::DurablePosition;
+use super::writer::LogWriter;
 use crate::types::TypeConfig;
 
 /// Notified when a write is durable. If this is dropped without a notification, the write counts as failed.
-pub enum Waiter {
+pub enum SyncWaiter {
     Append(LogFlushed<TypeConfig>),
     /// The append was acknowledged early.
-    HandedOn(Debt),
-    Order(oneshot::Sender<io::Result<()>>),
+    EarlyAck(PendingSync),
+    Caller(oneshot::Sender<io::Result<()>>),
 }
 
-impl Waiter {
-    fn answer(self, result: &io::Result<()>) {
+impl SyncWaiter {
+    fn notify(self, result: &io::Result<()>) {
         let result = match result {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         };
         match self {
-            Waiter::Append(flushed) => flushed.log_io_completed(result),
-            Waiter::HandedOn(debt) if result.is_ok() => debt.pay(),
-            Waiter::HandedOn(unpaid) => drop(unpaid),
+            SyncWaiter::Append(flushed) => flushed.log_io_completed(result),
+            SyncWaiter::EarlyAck(pending) if result.is_ok() => pending.confirm(),
+            SyncWaiter::EarlyAck(failed) => drop(failed),
             // The caller may have gone away, but the write is durable.
-            Waiter::Order(answer) => drop(answer.send(result)),
+            SyncWaiter::Caller(reply) => drop(reply.send(result)),
         }
     }
 }
 
 /// The writes that one sync of the log makes durable.
 pub struct FlushGroup {
-    pub(super) writer: Arc<Writer>,
-    pub(super) mark: Mark,
-    pub(super) waiters: Vec<Waiter>,
-    pub(super) began: Instant,
-    pub(super) ended: bool,
+    pub(super) writer: Arc<LogWriter>,
+    pub(super) mark: DurablePosition,
+    pub(super) waiters: Vec<SyncWaiter>,
+    pub(super) started_at: Instant,
+    pub(super) is_finished: bool,
 }
 
 impl FlushGroup {
-    fn end(&mut self, result: io::Result<()>) {
-        let result = result.and_then(|()| self.writer.note_synced(self.mark, self.began));
+    fn finish(&mut self, result: io::Result<()>) {
+        let result = result.and_then(|()| self.writer.record_synced(self.mark, self.started_at));
         if let Err(error) = &result {
             self.writer.fail(error);
         }
         for waiter in self.waiters.drain(..) {
-            waiter.answer(&result);
+            waiter.notify(&result);
         }
         if result.is_ok() {
             self.writer.flush_next();
         }
-        self.ended = true;
+        self.is_finished = true;
     }
 }
 
 /// Runs on the thread that made the sync.
 impl raft_log::Callback for FlushGroup {
     fn send(mut self, result: Result<(), io::Error>) {
-        self.end(result);
+        self.finish(result);
     }
 }
 
 /// Also runs after a panic, so that no task waits forever for this flush.
 impl Drop for FlushGroup {
     fn drop(&mut self) {
-        if !self.ended {
-            self.end(Err(io::Error::other("the log was closed before it was synced")));
+        if !self.is_finished {
+            self.finish(Err(io::Error::other("the log was closed before it was synced")));
         }
     }
 }

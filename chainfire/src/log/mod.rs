@@ -24,7 +24,6 @@
 //! truncation was never reported to anyone, since the leader only learns about later appends. And the last known commit
 //! index is only a hint, which is written with the next append.
 
-mod ahead;
 mod directory;
 mod error;
 mod faults;
@@ -32,13 +31,14 @@ mod flush;
 mod open;
 mod payload;
 mod store;
+mod sync_gate;
 mod watermark;
 mod writer;
 
-pub use ahead::SyncGate;
 pub use directory::FORMAT_VERSION;
-pub use error::{FailureKind, LogFailure, OpenError, Rollback};
+pub use error::{LogFailure, LogFailureKind, OpenError, RollbackEvidence};
 pub use open::LogOptions;
 pub use payload::MAX_ENTRY_BYTES;
 pub use store::LogStore;
+pub use sync_gate::SyncGate;
 pub use writer::SyncObserver;

@@ -9,10 +9,10 @@ use raft_log::RaftLog;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 
 use super::directory::LogDirectory;
-use super::error::{OpenError, Rollback};
+use super::error::{OpenError, RollbackEvidence};
 use super::payload::LogTypes;
-use super::watermark::{Mark, Watermark};
-use super::writer::{SyncObserver, Writer, mark_of};
+use super::watermark::{DurablePosition, Watermark};
+use super::writer::{LogWriter, SyncObserver, log_position};
 use crate::types::MemberId;
 
 /// The newest chunk is held in memory completely, so chunks are small. Smaller ones would sync the directory too often.
@@ -47,39 +47,39 @@ impl LogOptions {
     }
 }
 
-pub(super) fn open(options: LogOptions) -> Result<Writer, OpenError> {
+pub(super) fn open(options: LogOptions) -> Result<LogWriter, OpenError> {
     let path = options.directory.as_path();
     let in_directory = |error| OpenError::from_io(path, error);
 
     let directory = LogDirectory::acquire(path)?;
     let watermark = match Watermark::load(&options.watermark) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Err(rolled_back(path, Rollback::WatermarkUnreadable));
+            return Err(rolled_back(path, RollbackEvidence::WatermarkUnreadable));
         }
         loaded => loaded.map_err(in_directory)?,
     };
-    directory.rewrite_chunks_in_doubt().map_err(in_directory)?;
+    directory.rewrite_suspect_chunks().map_err(in_directory)?;
     let config = config(&directory.chunks(), options.chunk_bytes).map_err(in_directory)?;
     let mut raft_log = RaftLog::<LogTypes>::open(Arc::new(config)).map_err(in_directory)?;
 
     check_entries(path, &raft_log)?;
-    let mark = mark_of(&raft_log);
+    let mark = log_position(&raft_log);
     let mut watermark = match watermark {
         Some(watermark) => match watermark.mark().regression(&mark) {
             Some(evidence) => return Err(rolled_back(path, evidence)),
             None => watermark,
         },
-        None if mark == Mark::default() => Watermark::create(&options.watermark).map_err(in_directory)?,
-        None => return Err(rolled_back(path, Rollback::WatermarkMissing)),
+        None if mark == DurablePosition::default() => Watermark::create(&options.watermark).map_err(in_directory)?,
+        None => return Err(rolled_back(path, RollbackEvidence::WatermarkMissing)),
     };
     // The process that wrote this data may not have synced it.
     raft_log.flush(true, None).map_err(in_directory)?;
     raft_log.wait_worker_idle().map_err(in_directory)?;
     watermark.begin_epoch(mark).map_err(in_directory)?;
-    Ok(Writer::new(raft_log, directory, watermark, options.observe_sync))
+    Ok(LogWriter::new(raft_log, directory, watermark, options.observe_sync))
 }
 
-fn rolled_back(directory: &Path, evidence: Rollback) -> OpenError {
+fn rolled_back(directory: &Path, evidence: RollbackEvidence) -> OpenError {
     OpenError::RolledBack {
         directory: directory.to_path_buf(),
         evidence,
@@ -103,7 +103,7 @@ fn config(chunks: &Path, chunk_bytes: usize) -> io::Result<raft_log::Config> {
 /// Checks that the log contains all entries that its state claims, from the first unpurged one to the last. The
 /// underlying log has already checked that the entries in between are consecutive.
 fn check_entries(directory: &Path, raft_log: &RaftLog<LogTypes>) -> Result<(), OpenError> {
-    let mark = mark_of(raft_log);
+    let mark = log_position(raft_log);
     let first = mark.purged.map_or(0, |id| id.index + 1);
     let Some(last) = mark.last.filter(|last| last.index >= first) else {
         return Ok(());

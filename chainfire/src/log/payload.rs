@@ -14,7 +14,7 @@ use raft_log::codeq::{Decode, Encode};
 
 use super::flush::FlushGroup;
 use crate::proto;
-use crate::types::{Commands, Entry, LogId, Membership, TypeConfig, Vote};
+use crate::types::{EncodedCommands, Entry, LogId, Membership, TypeConfig, Vote};
 
 /// The largest payload of an entry. Far above the limits of the store.
 pub const MAX_ENTRY_BYTES: usize = 4 * 1024 * 1024;
@@ -85,7 +85,7 @@ impl Decode for StoredVote {
         match read_marked(from, VOTE_MARK, "vote")? {
             [term, node, 0] => Ok(Self(Vote::new(term, node))),
             [term, node, 1] => Ok(Self(Vote::new_committed(term, node))),
-            _ => Err(damaged("vote")),
+            _ => Err(corrupt_error("vote")),
         }
     }
 }
@@ -101,7 +101,7 @@ fn write_marked<W: Write>(to: &mut W, mark: u8, numbers: [u64; 3]) -> io::Result
 fn read_marked<R: Read>(mut from: R, mark: u8, what: &str) -> io::Result<[u64; 3]> {
     // Read the mark alone first: a short record of another type must fail by its mark, not by its length.
     if read_bytes::<1, _>(&mut from)? != [mark] {
-        return Err(damaged(what));
+        return Err(corrupt_error(what));
     }
     let mut numbers = [0; 3];
     for number in &mut numbers {
@@ -116,12 +116,12 @@ fn read_bytes<const N: usize, R: Read>(from: &mut R) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-fn damaged(what: &str) -> io::Error {
+fn corrupt_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("damaged {what}"))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PayloadKind {
     Blank = 1,
     Commands = 2,
     Membership = 3,
@@ -131,7 +131,7 @@ enum Kind {
 /// covers the body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredPayload {
-    kind: Kind,
+    kind: PayloadKind,
     body: Bytes,
 }
 
@@ -143,9 +143,9 @@ impl StoredPayload {
     /// Builds the entry with this payload. A damaged membership was already rejected when it was read.
     pub fn into_entry(self, id: StoredLogId) -> io::Result<Entry> {
         let payload = match self.kind {
-            Kind::Blank => EntryPayload::Blank,
-            Kind::Commands => EntryPayload::Normal(Commands(self.body)),
-            Kind::Membership => EntryPayload::Membership(decode_membership(&self.body)?),
+            PayloadKind::Blank => EntryPayload::Blank,
+            PayloadKind::Commands => EntryPayload::Normal(EncodedCommands(self.body)),
+            PayloadKind::Membership => EntryPayload::Membership(decode_membership(&self.body)?),
         };
         Ok(openraft::Entry::<TypeConfig> { log_id: id.0, payload })
     }
@@ -164,17 +164,17 @@ impl From<&EntryPayload<TypeConfig>> for StoredPayload {
     fn from(payload: &EntryPayload<TypeConfig>) -> Self {
         match payload {
             EntryPayload::Blank => Self {
-                kind: Kind::Blank,
+                kind: PayloadKind::Blank,
                 body: Bytes::new(),
             },
             // Copied, because the newest entries stay in memory: a slice of a network buffer would keep the whole
             // buffer alive.
-            EntryPayload::Normal(Commands(bytes)) => Self {
-                kind: Kind::Commands,
+            EntryPayload::Normal(EncodedCommands(bytes)) => Self {
+                kind: PayloadKind::Commands,
                 body: Bytes::copy_from_slice(bytes),
             },
             EntryPayload::Membership(membership) => Self {
-                kind: Kind::Membership,
+                kind: PayloadKind::Membership,
                 body: proto::Membership::from(membership).encode_to_vec().into(),
             },
         }
@@ -183,7 +183,7 @@ impl From<&EntryPayload<TypeConfig>> for StoredPayload {
 
 impl Encode for StoredPayload {
     fn encode<W: Write>(&self, mut to: W) -> io::Result<usize> {
-        let length = u32::try_from(self.body.len()).map_err(|_| damaged("entry length"))?;
+        let length = u32::try_from(self.body.len()).map_err(|_| corrupt_error("entry length"))?;
         let header = Self::header(self.kind as u8, length);
         to.write_all(&header)?;
         to.write_all(&self.body)?;
@@ -196,15 +196,15 @@ impl Decode for StoredPayload {
         let header: [u8; 9] = read_bytes(&mut from)?;
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);
         if header != Self::header(header[0], length) || length as usize > MAX_ENTRY_BYTES {
-            return Err(damaged("entry length"));
+            return Err(corrupt_error("entry length"));
         }
         let mut body = vec![0; length as usize];
         from.read_exact(&mut body)?;
         let kind = match header[0] {
-            1 => Kind::Blank,
-            2 => Kind::Commands,
-            3 => decode_membership(&body).map(|_| Kind::Membership)?,
-            _ => return Err(damaged("entry type")),
+            1 => PayloadKind::Blank,
+            2 => PayloadKind::Commands,
+            3 => decode_membership(&body).map(|_| PayloadKind::Membership)?,
+            _ => return Err(corrupt_error("entry type")),
         };
         Ok(Self {
             kind,
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn commands(bytes: &'static [u8]) -> StoredPayload {
-        StoredPayload::from(&EntryPayload::Normal(Commands(Bytes::from_static(bytes))))
+        StoredPayload::from(&EntryPayload::Normal(EncodedCommands(Bytes::from_static(bytes))))
     }
 
     /// The formats of released versions. Add new ones, but never change these.

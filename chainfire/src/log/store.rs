@@ -10,32 +10,32 @@ use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
 use parking_lot::Mutex;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 
-use super::ahead::{Debt, SyncGate};
-use super::error::{FailureKind, LogFailure, OpenError};
-use super::flush::Waiter;
+use super::error::{LogFailure, LogFailureKind, OpenError};
+use super::flush::SyncWaiter;
 use super::open::{self, LogOptions};
 use super::payload::{MAX_ENTRY_BYTES, StoredLogId, StoredPayload, StoredVote};
-use super::writer::{MAX_APPEND_BYTES, Writer};
+use super::sync_gate::{PendingSync, SyncGate};
+use super::writer::{LogWriter, MAX_APPEND_BYTES};
 use crate::types::{Entry, LogId, MemberId, StorageError, TypeConfig, Vote};
 
 /// The maximum size of one message to a follower, unless a single entry is larger.
-const REPLICATION_BYTES: usize = 1024 * 1024;
+const MAX_REPLICATION_BYTES: usize = 1024 * 1024;
 
 /// The durable log of one member. Clones share it; dropping the last one closes it.
 #[derive(Clone)]
 pub struct LogStore {
-    handle: Arc<Handle>,
+    handle: Arc<LogHandle>,
 }
 
 /// Closes the log when the last clone is dropped, on the thread that drops it, never on the log's own thread.
-struct Handle {
-    writer: Arc<Writer>,
+struct LogHandle {
+    writer: Arc<LogWriter>,
     own_id: Option<MemberId>,
     known_committed: Mutex<Option<LogId>>,
     gate: SyncGate,
 }
 
-impl Drop for Handle {
+impl Drop for LogHandle {
     fn drop(&mut self) {
         self.writer.close();
     }
@@ -55,7 +55,7 @@ impl LogStore {
         let own_id = options.own_id;
         let writer = Arc::new(open::open(options)?);
         Ok(Self {
-            handle: Arc::new(Handle {
+            handle: Arc::new(LogHandle {
                 writer,
                 own_id,
                 known_committed: Mutex::new(None),
@@ -76,7 +76,7 @@ impl LogStore {
     }
 
     /// Records the position of a snapshot as committed, even if the log has not stored that.
-    pub fn know_committed(&self, at: Option<LogId>) {
+    pub fn set_known_committed(&self, at: Option<LogId>) {
         *self.handle.known_committed.lock() = at;
     }
 
@@ -92,20 +92,20 @@ impl LogStore {
 
     /// The size of the chunks on disk; 0 once the log is closed.
     pub fn bytes_on_disk(&self) -> u64 {
-        self.writer().ask(|log| log.on_disk_size()).unwrap_or(0)
+        self.writer().query(|log| log.on_disk_size()).unwrap_or(0)
     }
 
-    fn writer(&self) -> &Arc<Writer> {
+    fn writer(&self) -> &Arc<LogWriter> {
         &self.handle.writer
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {
-        self.writer().ask(|log| log.log_state().vote().map(|vote| vote.0))
+        self.writer().query(|log| log.log_state().vote().map(|vote| vote.0))
     }
 
     /// The positions of the last purged, the last, and the last committed entry.
     fn positions(&self) -> io::Result<[Option<LogId>; 3]> {
-        self.writer().ask(|log| {
+        self.writer().query(|log| {
             let state = log.log_state();
             [state.purged(), state.last(), state.committed()].map(|id| id.map(|id| id.0))
         })
@@ -123,14 +123,14 @@ impl LogStore {
             total_bytes += bytes;
             if bytes > MAX_ENTRY_BYTES || total_bytes > MAX_APPEND_BYTES {
                 let reason = LogFailure {
-                    kind: FailureKind::TooLarge,
+                    kind: LogFailureKind::TooLarge,
                     detail: format!(
                         "entry {} is too large: {bytes} bytes (limit: {MAX_ENTRY_BYTES}), batch \
                          total {total_bytes} bytes (limit: {MAX_APPEND_BYTES})",
                         entry.log_id
                     ),
                 };
-                self.writer().fail_as(reason.clone());
+                self.writer().fail_with(reason.clone());
                 return Err(reason.into_io());
             }
             prepared.push((StoredLogId(entry.log_id), payload));
@@ -145,19 +145,19 @@ impl LogStore {
     ) -> io::Result<()> {
         let writer = self.writer();
         #[cfg(feature = "faults")]
-        if writer.faults().lies() {
-            return super::faults::append_and_lie(writer, entries, callback);
+        if writer.faults().acks_before_sync() {
+            return super::faults::append_without_sync(writer, entries, callback);
         }
-        let Some(debt) = self.hand_on(&entries)? else {
-            return writer.submit(Some(Waiter::Append(callback)), |log| log.append(entries).map(drop));
+        let Some(pending) = self.try_early_ack(&entries)? else {
+            return writer.submit(Some(SyncWaiter::Append(callback)), |log| log.append(entries).map(drop));
         };
-        writer.submit(Some(Waiter::HandedOn(debt)), |log| log.append(entries).map(drop))?;
+        writer.submit(Some(SyncWaiter::EarlyAck(pending)), |log| log.append(entries).map(drop))?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
     /// Marks entries for early acknowledgement. This is allowed only for a leader's own entries of its current term.
-    fn hand_on(&self, entries: &[(StoredLogId, StoredPayload)]) -> io::Result<Option<Debt>> {
+    fn try_early_ack(&self, entries: &[(StoredLogId, StoredPayload)]) -> io::Result<Option<PendingSync>> {
         let ([first, ..], Some(own)) = (entries, self.handle.own_id) else {
             return Ok(None);
         };
@@ -171,7 +171,10 @@ impl LogStore {
         }
         let bytes = entries.iter().map(|(_, payload)| payload.body_bytes()).sum::<usize>();
         let last = entries[entries.len() - 1].0.0.index;
-        Ok(self.handle.gate.hand_on(first.0.0.index, last, bytes + entries.len()))
+        Ok(self
+            .handle
+            .gate
+            .track_unsynced(first.0.0.index, last, bytes + entries.len()))
     }
 
     async fn truncate_from(&self, index: u64) -> io::Result<()> {
@@ -192,16 +195,16 @@ impl LogStore {
             },
         };
         // A flush in progress would raise the watermark again, so it must end first.
-        self.writer().complete(|_| Ok(())).await?;
+        self.writer().submit_and_sync(|_| Ok(())).await?;
         self.writer().lower_watermark(kept)?;
-        self.writer().complete(|log| log.truncate(index).map(drop)).await
+        self.writer().submit_and_sync(|log| log.truncate(index).map(drop)).await
     }
 
-    fn note_committed(&self, committed: LogId) -> io::Result<()> {
-        let [_, last, noted] = self.positions()?;
+    fn record_committed(&self, committed: LogId) -> io::Result<()> {
+        let [_, last, recorded] = self.positions()?;
         // This is only a hint for the next start. The log cannot record the position of an entry that it does not have
         // yet.
-        if Some(committed) <= noted || Some(committed) > last {
+        if Some(committed) <= recorded || Some(committed) > last {
             return Ok(());
         }
         self.writer()
@@ -218,22 +221,22 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut entries = Vec::new();
         // Read in parts, so that a long range does not block appends.
         loop {
-            let piece = self
+            let batch = self
                 .writer()
-                .read(from, to, REPLICATION_BYTES)
+                .read(from, to, MAX_REPLICATION_BYTES)
                 .map_err(|error| StorageIOError::read_logs(&error))?;
-            match piece.last() {
+            match batch.last() {
                 Some(last) => from = last.log_id.index + 1,
                 None => return Ok(entries),
             }
-            entries.extend(piece);
+            entries.extend(batch);
         }
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
         let entries = self
             .writer()
-            .read(start, end, REPLICATION_BYTES)
+            .read(start, end, MAX_REPLICATION_BYTES)
             .map_err(|error| StorageIOError::read_logs(&error))?;
         Ok(entries)
     }
@@ -272,7 +275,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let vote = StoredVote(*vote);
         self.writer()
-            .complete(|log| log.save_vote(vote).map(drop))
+            .submit_and_sync(|log| log.save_vote(vote).map(drop))
             .await
             .map_err(|error| StorageIOError::write_vote(&error))?;
         Ok(())
@@ -291,7 +294,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         if let Some(committed) = committed {
-            self.note_committed(committed)
+            self.record_committed(committed)
                 .map_err(|error| StorageIOError::write_logs(&error))?;
         }
         Ok(())
@@ -323,7 +326,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.writer()
-            .complete(|log| log.purge(StoredLogId(log_id)).map(drop))
+            .submit_and_sync(|log| log.purge(StoredLogId(log_id)).map(drop))
             .await
             .map_err(|error| StorageIOError::write_logs(&error))?;
         Ok(())

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use openraft::CommittedLeaderId;
 
 use super::directory::sync_parent;
-use super::error::Rollback;
+use super::error::RollbackEvidence;
 use crate::types::{LogId, Vote};
 
 const MAGIC: [u8; 4] = *b"CFW1";
@@ -32,36 +32,41 @@ const FILE_BYTES: u64 = 2 * SLOT_STRIDE;
 const SLOT_BYTES: usize = 4 + 8 + 8 + 2 * LOG_ID_BYTES + VOTE_BYTES + 4;
 const LOG_ID_BYTES: usize = 1 + 3 * 8;
 const VOTE_BYTES: usize = 1 + 2 * 8 + 1;
-const SYNC_EVERY: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The durable positions of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Mark {
+pub struct DurablePosition {
     pub last: Option<LogId>,
     pub purged: Option<LogId>,
     pub vote: Option<Vote>,
 }
 
-impl Mark {
+impl DurablePosition {
     /// What in `log` is older than this mark, if anything.
-    pub fn regression(&self, log: &Mark) -> Option<Rollback> {
-        let regression = |what, found: String, durable: String| Some(Rollback::Regressed { what, found, durable });
+    pub fn regression(&self, log: &DurablePosition) -> Option<RollbackEvidence> {
+        let regression =
+            |what, found: String, durable: String| Some(RollbackEvidence::Regressed { what, found, durable });
         if log.last < self.last {
-            return regression("the last entry", shown(&log.last), shown(&self.last));
+            return regression("the last entry", display_option(&log.last), display_option(&self.last));
         }
         if log.purged < self.purged {
-            return regression("the last purged entry", shown(&log.purged), shown(&self.purged));
+            return regression(
+                "the last purged entry",
+                display_option(&log.purged),
+                display_option(&self.purged),
+            );
         }
         // Votes have only a partial order: a vote that is not known to be at least as new counts as older.
         let is_as_new = log.vote >= self.vote;
         if !is_as_new {
-            return regression("the vote", shown(&log.vote), shown(&self.vote));
+            return regression("the vote", display_option(&log.vote), display_option(&self.vote));
         }
         None
     }
 }
 
-fn shown<T: fmt::Display>(value: &Option<T>) -> String {
+fn display_option<T: fmt::Display>(value: &Option<T>) -> String {
     value.as_ref().map_or_else(|| "none".to_owned(), T::to_string)
 }
 
@@ -69,16 +74,16 @@ fn shown<T: fmt::Display>(value: &Option<T>) -> String {
 #[derive(Debug)]
 pub struct Watermark {
     file: File,
-    slot: Slot,
+    slot: WatermarkSlot,
     dirty: bool,
     synced_at: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Slot {
+struct WatermarkSlot {
     sequence: u64,
     epoch: u64,
-    mark: Mark,
+    mark: DurablePosition,
 }
 
 impl Watermark {
@@ -93,7 +98,7 @@ impl Watermark {
             .filter_map(|index| {
                 let mut bytes = [0; SLOT_BYTES];
                 file.read_exact_at(&mut bytes, index * SLOT_STRIDE).ok()?;
-                Slot::decode(&bytes)
+                WatermarkSlot::decode(&bytes)
             })
             .max_by_key(|slot| slot.sequence);
         let slot = newest.ok_or_else(|| {
@@ -123,22 +128,22 @@ impl Watermark {
         file.write_all_at(&[0; FILE_BYTES as usize], 0)?;
         let mut watermark = Self {
             file,
-            slot: Slot {
+            slot: WatermarkSlot {
                 sequence: 0,
                 epoch: 0,
-                mark: Mark::default(),
+                mark: DurablePosition::default(),
             },
             dirty: false,
             synced_at: Instant::now(),
         };
-        watermark.write_both(Mark::default())?;
+        watermark.write_both(DurablePosition::default())?;
         watermark.file.sync_all()?;
         fs::rename(&fresh, path)?;
         sync_parent(path)?;
         Ok(watermark)
     }
 
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> DurablePosition {
         self.slot.mark
     }
 
@@ -148,14 +153,14 @@ impl Watermark {
     }
 
     /// Increments the epoch when the log is opened, and records what is durable by then.
-    pub fn begin_epoch(&mut self, mark: Mark) -> io::Result<()> {
+    pub fn begin_epoch(&mut self, mark: DurablePosition) -> io::Result<()> {
         self.slot.epoch += 1;
         self.write_both(mark)?;
         self.sync()
     }
 
     /// Records what has become durable. A new vote is in both slots and synced when this returns.
-    pub fn raise(&mut self, mark: Mark) -> io::Result<()> {
+    pub fn raise(&mut self, mark: DurablePosition) -> io::Result<()> {
         if mark.vote != self.slot.mark.vote {
             self.write_both(mark)?;
             return self.sync();
@@ -168,13 +173,13 @@ impl Watermark {
         if self.slot.mark.last <= last {
             return Ok(());
         }
-        self.write_both(Mark { last, ..self.slot.mark })?;
+        self.write_both(DurablePosition { last, ..self.slot.mark })?;
         self.sync()
     }
 
     /// Syncs updates that have been unsynced for a while.
     pub fn sync_if_due(&mut self) -> io::Result<()> {
-        if self.dirty && self.synced_at.elapsed() >= SYNC_EVERY {
+        if self.dirty && self.synced_at.elapsed() >= SYNC_INTERVAL {
             return self.sync();
         }
         Ok(())
@@ -189,12 +194,12 @@ impl Watermark {
         Ok(())
     }
 
-    fn write_both(&mut self, mark: Mark) -> io::Result<()> {
+    fn write_both(&mut self, mark: DurablePosition) -> io::Result<()> {
         self.write_next(mark)?;
         self.write_next(mark)
     }
 
-    fn write_next(&mut self, mark: Mark) -> io::Result<()> {
+    fn write_next(&mut self, mark: DurablePosition) -> io::Result<()> {
         self.slot.sequence += 1;
         self.slot.mark = mark;
         let offset = self.slot.sequence % 2 * SLOT_STRIDE;
@@ -203,7 +208,7 @@ impl Watermark {
     }
 }
 
-impl Slot {
+impl WatermarkSlot {
     fn encode(&self) -> [u8; SLOT_BYTES] {
         let mut bytes = Vec::with_capacity(SLOT_BYTES);
         bytes.extend(MAGIC);
@@ -247,7 +252,7 @@ impl Slot {
         Some(Self {
             sequence,
             epoch,
-            mark: Mark { last, purged, vote },
+            mark: DurablePosition { last, purged, vote },
         })
     }
 }
@@ -283,8 +288,8 @@ mod tests {
         LogId::new(CommittedLeaderId::new(term, 1), index)
     }
 
-    fn mark(term: u64, index: u64) -> Mark {
-        Mark {
+    fn mark(term: u64, index: u64) -> DurablePosition {
+        DurablePosition {
             last: Some(id(term, index)),
             purged: Some(id(1, 2)),
             vote: Some(Vote::new_committed(term, 9)),
@@ -293,7 +298,7 @@ mod tests {
 
     #[test]
     fn frozen_bytes_of_a_slot() {
-        let slot = Slot {
+        let slot = WatermarkSlot {
             sequence: 5,
             epoch: 2,
             mark: mark(3, 7),
@@ -307,7 +312,7 @@ mod tests {
             hex,
             "43465731000000000000000500000000000000020100000000000000030000000000000001000000000000000701000000000000000100000000000000010000000000000002010000000000000003000000000000000901d4721c25"
         );
-        assert_eq!(Slot::decode(&slot.encode()), Some(slot));
+        assert_eq!(WatermarkSlot::decode(&slot.encode()), Some(slot));
     }
 
     #[test]
@@ -316,7 +321,7 @@ mod tests {
         let path = directory.path().join("watermark");
         assert!(Watermark::load(&path).unwrap().is_none());
         let mut watermark = Watermark::create(&path).unwrap();
-        watermark.begin_epoch(Mark::default()).unwrap();
+        watermark.begin_epoch(DurablePosition::default()).unwrap();
         for index in 1..=5 {
             watermark.raise(mark(3, index)).unwrap();
             let read = Watermark::load(&path).unwrap().unwrap();
@@ -359,8 +364,8 @@ mod tests {
     #[test]
     fn older_logs_are_told_from_newer_ones() {
         let durable = mark(3, 7);
-        let none = |log: Mark| assert_eq!(durable.regression(&log), None);
-        let older = |log: Mark, what: &str| {
+        let none = |log: DurablePosition| assert_eq!(durable.regression(&log), None);
+        let older = |log: DurablePosition, what: &str| {
             let evidence = durable.regression(&log).unwrap().to_string();
             assert!(evidence.starts_with(what), "{evidence}");
         };
@@ -369,18 +374,18 @@ mod tests {
         none(mark(4, 5));
         older(mark(3, 6), "the last entry");
         older(mark(2, 70), "the last entry");
-        older(Mark { last: None, ..durable }, "the last entry");
+        older(DurablePosition { last: None, ..durable }, "the last entry");
         older(
-            Mark {
+            DurablePosition {
                 purged: None,
                 ..durable
             },
             "the last purged entry",
         );
-        older(Mark { vote: None, ..durable }, "the vote");
+        older(DurablePosition { vote: None, ..durable }, "the vote");
         let uncommitted = Some(Vote::new(3, 9));
         older(
-            Mark {
+            DurablePosition {
                 vote: uncommitted,
                 ..durable
             },

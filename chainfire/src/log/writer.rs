@@ -19,10 +19,10 @@ use tokio::sync::oneshot;
 
 use super::directory::LogDirectory;
 use super::error::LogFailure;
-use super::faults::Faults;
-use super::flush::{FlushGroup, Waiter};
+use super::faults::LogFaults;
+use super::flush::{FlushGroup, SyncWaiter};
 use super::payload::LogTypes;
-use super::watermark::{Mark, Watermark};
+use super::watermark::{DurablePosition, Watermark};
 use crate::types::{Entry, LogId};
 
 /// The most that one call may append; half the capacity of the queue to the underlying log.
@@ -32,30 +32,30 @@ pub const MAX_APPEND_BYTES: usize = 32 * 1024 * 1024;
 pub type SyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// The state shared by all handles to one open log.
-pub struct Writer {
+pub struct LogWriter {
     /// `None` once closed.
-    running: RwLock<Option<Running>>,
+    running: RwLock<Option<OpenLog>>,
     watermark: Mutex<Watermark>,
-    failure: Mutex<Option<Failure>>,
+    failure: Mutex<Option<RecordedFailure>>,
     observe_sync: SyncObserver,
-    faults: Faults,
+    faults: LogFaults,
 }
 
-struct Failure {
+struct RecordedFailure {
     reason: LogFailure,
     /// The log thread has ended, and only the underlying log knows the reason.
-    is_hearsay: bool,
+    is_indirect: bool,
 }
 
 /// The fields are dropped in this order: the directory may be unlocked only after the log thread has ended.
-struct Running {
+struct OpenLog {
     raft_log: RaftLog<LogTypes>,
     is_flushing: bool,
-    waiting: Vec<Waiter>,
+    waiting: Vec<SyncWaiter>,
     _directory: LogDirectory,
 }
 
-impl Writer {
+impl LogWriter {
     pub fn new(
         raft_log: RaftLog<LogTypes>,
         directory: LogDirectory,
@@ -63,7 +63,7 @@ impl Writer {
         observe_sync: SyncObserver,
     ) -> Self {
         Self {
-            running: RwLock::new(Some(Running {
+            running: RwLock::new(Some(OpenLog {
                 raft_log,
                 is_flushing: false,
                 waiting: Vec::new(),
@@ -72,12 +72,12 @@ impl Writer {
             watermark: Mutex::new(watermark),
             failure: Mutex::new(None),
             observe_sync,
-            faults: Faults::from_environment(),
+            faults: LogFaults::from_environment(),
         }
     }
 
     #[cfg(feature = "faults")]
-    pub fn faults(&self) -> &Faults {
+    pub fn faults(&self) -> &LogFaults {
         &self.faults
     }
 
@@ -86,21 +86,21 @@ impl Writer {
     }
 
     pub fn failure(&self) -> Option<LogFailure> {
-        self.find_reason();
+        self.resolve_root_cause();
         self.failure.lock().as_ref().map(|failure| failure.reason.clone())
     }
 
     /// Queries the log without waiting for pending writes.
-    pub fn ask<T>(&self, question: impl FnOnce(&RaftLog<LogTypes>) -> T) -> io::Result<T> {
+    pub fn query<T>(&self, query: impl FnOnce(&RaftLog<LogTypes>) -> T) -> io::Result<T> {
         let running = self.running.read();
-        let running = running.as_ref().ok_or_else(closed)?;
-        Ok(question(&running.raft_log))
+        let running = running.as_ref().ok_or_else(closed_error)?;
+        Ok(query(&running.raft_log))
     }
 
     /// Reads entries from `from` up to but excluding `to`. Returns at least one if there is one, and stops before
     /// `budget_bytes` are exceeded.
     pub fn read(&self, from: u64, to: u64, budget_bytes: usize) -> io::Result<Vec<Entry>> {
-        self.ask(|raft_log| {
+        self.query(|raft_log| {
             let mut entries = Vec::new();
             let mut bytes = 0;
             if from >= to {
@@ -122,15 +122,15 @@ impl Writer {
     /// with the next write that has a waiter.
     pub fn submit(
         self: &Arc<Self>,
-        waiter: Option<Waiter>,
-        order: impl FnOnce(&mut RaftLog<LogTypes>) -> io::Result<()>,
+        waiter: Option<SyncWaiter>,
+        write: impl FnOnce(&mut RaftLog<LogTypes>) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut running = self.running.write();
-        let running = running.as_mut().ok_or_else(closed)?;
+        let running = running.as_mut().ok_or_else(closed_error)?;
         if let Some(failure) = self.failure.lock().as_ref() {
             return Err(failure.reason.clone().into_io());
         }
-        order(&mut running.raft_log).inspect_err(|error| self.fail(error))?;
+        write(&mut running.raft_log).inspect_err(|error| self.fail(error))?;
         if let Some(waiter) = waiter {
             running.waiting.push(waiter);
             running.flush(self).inspect_err(|error| self.fail(error))?;
@@ -139,13 +139,13 @@ impl Writer {
     }
 
     /// Submits a write and waits until its sync succeeds or fails.
-    pub async fn complete(
+    pub async fn submit_and_sync(
         self: &Arc<Self>,
-        order: impl FnOnce(&mut RaftLog<LogTypes>) -> io::Result<()>,
+        write: impl FnOnce(&mut RaftLog<LogTypes>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (answer, durable) = oneshot::channel();
-        self.submit(Some(Waiter::Order(answer)), order)?;
-        durable.await.unwrap_or_else(|_| Err(closed()))
+        let (reply, durable) = oneshot::channel();
+        self.submit(Some(SyncWaiter::Caller(reply)), write)?;
+        durable.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
     /// Lowers the watermark before a truncation. No write may be in progress.
@@ -159,38 +159,38 @@ impl Writer {
         self.stop(LogFailure::from_io(error), error.kind() == io::ErrorKind::Other);
     }
 
-    pub fn fail_as(&self, reason: LogFailure) {
+    pub fn fail_with(&self, reason: LogFailure) {
         self.stop(reason, false);
     }
 
-    fn stop(&self, reason: LogFailure, is_hearsay: bool) {
+    fn stop(&self, reason: LogFailure, is_indirect: bool) {
         let mut failure = self.failure.lock();
         if failure.is_none() {
             tracing::error!(kind = ?reason.kind, detail = %reason.detail, "the log stopped");
-            *failure = Some(Failure { reason, is_hearsay });
+            *failure = Some(RecordedFailure { reason, is_indirect });
         }
     }
 
     /// Replaces an indirect failure by the error that ended the log thread: a write without a waiter may have failed.
-    fn find_reason(&self) {
-        let is_hearsay = self.failure.lock().as_ref().is_some_and(|failure| failure.is_hearsay);
-        if !is_hearsay {
+    fn resolve_root_cause(&self) {
+        let is_indirect = self.failure.lock().as_ref().is_some_and(|failure| failure.is_indirect);
+        if !is_indirect {
             return;
         }
         // This does not block: the thread is gone and has already stored its error.
-        if let Ok(Err(error)) = self.ask(|raft_log| raft_log.wait_worker_idle()) {
+        if let Ok(Err(error)) = self.query(|raft_log| raft_log.wait_worker_idle()) {
             let reason = LogFailure::from_io(&error);
             tracing::error!(kind = ?reason.kind, detail = %reason.detail, "cause of the log failure");
-            *self.failure.lock() = Some(Failure {
+            *self.failure.lock() = Some(RecordedFailure {
                 reason,
-                is_hearsay: false,
+                is_indirect: false,
             });
         }
     }
 
     /// Ends the log thread and unlocks the directory. Remaining waiters get an error.
     pub fn close(&self) {
-        self.find_reason();
+        self.resolve_root_cause();
         let running = self.running.write().take();
         if running.is_none() {
             return;
@@ -202,10 +202,10 @@ impl Writer {
         }
     }
 
-    pub(super) fn note_synced(&self, mark: Mark, began: Instant) -> io::Result<()> {
+    pub(super) fn record_synced(&self, mark: DurablePosition, started_at: Instant) -> io::Result<()> {
         self.faults.delay_sync();
         self.watermark.lock().raise(mark)?;
-        (self.observe_sync)(began.elapsed());
+        (self.observe_sync)(started_at.elapsed());
         Ok(())
     }
 
@@ -222,17 +222,17 @@ impl Writer {
     }
 }
 
-impl Running {
-    fn flush(&mut self, writer: &Arc<Writer>) -> io::Result<()> {
+impl OpenLog {
+    fn flush(&mut self, writer: &Arc<LogWriter>) -> io::Result<()> {
         if self.is_flushing || self.waiting.is_empty() {
             return Ok(());
         }
         let group = FlushGroup {
             writer: Arc::clone(writer),
-            mark: mark_of(&self.raft_log),
+            mark: log_position(&self.raft_log),
             waiters: std::mem::take(&mut self.waiting),
-            began: Instant::now(),
-            ended: false,
+            started_at: Instant::now(),
+            is_finished: false,
         };
         self.is_flushing = true;
         self.raft_log.flush(true, Some(group))
@@ -240,15 +240,15 @@ impl Running {
 }
 
 /// The position of a log after all submitted writes are synced.
-pub fn mark_of(raft_log: &RaftLog<LogTypes>) -> Mark {
+pub fn log_position(raft_log: &RaftLog<LogTypes>) -> DurablePosition {
     let state = raft_log.log_state();
-    Mark {
+    DurablePosition {
         last: state.last().map(|id| id.0),
         purged: state.purged().map(|id| id.0),
         vote: state.vote().map(|vote| vote.0),
     }
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::other("the log is closed")
 }

@@ -18,7 +18,7 @@ use crate::files;
 /// The layout that this version writes.
 const FORMAT: u32 = 2;
 /// How many quarantined stores are kept for inspection.
-const KEPT_QUARANTINES: usize = 2;
+const MAX_QUARANTINES: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
@@ -30,7 +30,7 @@ pub enum DirectoryError {
         "{path} was written by another version (format {found}, this version reads {FORMAT}): start that version, nothing \
          was changed"
     )]
-    OtherFormat { path: PathBuf, found: u32 },
+    UnsupportedFormat { path: PathBuf, found: u32 },
     #[error(
         "{path} does not contain a valid format version: the directory is damaged or is not a \
          ChainFire data directory"
@@ -40,21 +40,21 @@ pub enum DirectoryError {
 
 /// Paths inside a data directory.
 #[derive(Debug, Clone)]
-pub struct Directory {
+pub struct DataDirectory {
     root: PathBuf,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Locks a directory, and creates it if needed. Blocks for a moment while another process holds the lock.
-    pub fn take(root: &Path) -> Result<(Self, Claim), DirectoryError> {
+    pub fn acquire(root: &Path) -> Result<(Self, Claim), DirectoryError> {
         let directory = Self { root: root.to_owned() };
-        std::fs::create_dir_all(root).map_err(|source| directory.io(source))?;
+        std::fs::create_dir_all(root).map_err(|source| directory.io_error(source))?;
         // What is stored is for clients of the store, not for all users of this machine.
         if let Err(error) = std::fs::set_permissions(root, std::fs::Permissions::from_mode(0o700)) {
             tracing::warn!(%error, directory = %root.display(), "the store may be readable by other users on this host");
         }
         let held = claim(&root.join("LOCK")).map_err(|error| match error {
-            ClaimError::Io(source) => directory.io(source),
+            ClaimError::Io(source) => directory.io_error(source),
             ClaimError::Held => DirectoryError::Locked { path: root.to_owned() },
         })?;
         directory.check_format()?;
@@ -66,23 +66,23 @@ impl Directory {
         match std::fs::read_to_string(&path) {
             Ok(text) => match text.trim().parse::<u32>() {
                 Ok(FORMAT) => Ok(()),
-                Ok(found) => Err(DirectoryError::OtherFormat { path, found }),
+                Ok(found) => Err(DirectoryError::UnsupportedFormat { path, found }),
                 // The log has its own version and refuses unknown ones, so it is safe to rewrite the `FORMAT` file of a
                 // directory that certainly belongs to ChainFire.
-                Err(_) if self.identity().exists() => self.mark_format(&path),
+                Err(_) if self.identity().exists() => self.write_format(&path),
                 Err(_) => Err(DirectoryError::Format { path }),
             },
             // The file is not valid UTF-8: treat it as damaged, like text that is not a number.
             Err(error) if error.kind() == io::ErrorKind::InvalidData && self.identity().exists() => {
-                self.mark_format(&path)
+                self.write_format(&path)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.mark_format(&path),
-            Err(source) => Err(self.io(source)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_format(&path),
+            Err(source) => Err(self.io_error(source)),
         }
     }
 
-    fn mark_format(&self, path: &Path) -> Result<(), DirectoryError> {
-        files::replace(path, format!("{FORMAT}\n").as_bytes()).map_err(|source| self.io(source))
+    fn write_format(&self, path: &Path) -> Result<(), DirectoryError> {
+        files::replace(path, format!("{FORMAT}\n").as_bytes()).map_err(|source| self.io_error(source))
     }
 
     pub fn root(&self) -> &Path {
@@ -106,36 +106,36 @@ impl Directory {
     }
 
     /// The state written by a recovery that has begun. The directory is unusable until the recovery is completed.
-    pub fn recovered(&self) -> PathBuf {
-        Self::recovered_in(&self.root)
+    pub fn recovery_file(&self) -> PathBuf {
+        Self::recovery_file_in(&self.root)
     }
 
-    pub fn recovered_in(root: &Path) -> PathBuf {
+    pub fn recovery_file_in(root: &Path) -> PathBuf {
         root.join("recovered.snap")
     }
 
     /// Moves the whole store into a quarantine directory. Deletes only the oldest quarantine directories.
     pub fn quarantine(&self) -> Result<PathBuf, DirectoryError> {
         let mut number = files::unix_seconds();
-        let mut aside = self.root.join(format!("quarantine-{number}"));
-        while aside.exists() {
+        let mut quarantine_dir = self.root.join(format!("quarantine-{number}"));
+        while quarantine_dir.exists() {
             number += 1;
-            aside = self.root.join(format!("quarantine-{number}"));
+            quarantine_dir = self.root.join(format!("quarantine-{number}"));
         }
-        std::fs::create_dir(&aside).map_err(|source| self.io(source))?;
+        std::fs::create_dir(&quarantine_dir).map_err(|source| self.io_error(source))?;
         for part in ["log", "watermark", "state", "snapshots"] {
-            match std::fs::rename(self.root.join(part), aside.join(part)) {
+            match std::fs::rename(self.root.join(part), quarantine_dir.join(part)) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(source) => return Err(self.io(source)),
+                Err(source) => return Err(self.io_error(source)),
             }
         }
-        files::sync_directory(&self.root).map_err(|source| self.io(source))?;
-        self.forget_old_quarantines();
-        Ok(aside)
+        files::sync_directory(&self.root).map_err(|source| self.io_error(source))?;
+        self.prune_quarantines();
+        Ok(quarantine_dir)
     }
 
-    fn forget_old_quarantines(&self) {
+    fn prune_quarantines(&self) {
         let mut kept: Vec<PathBuf> = std::fs::read_dir(&self.root)
             .into_iter()
             .flatten()
@@ -147,13 +147,13 @@ impl Directory {
             })
             .collect();
         kept.sort();
-        for path in kept.iter().rev().skip(KEPT_QUARANTINES) {
+        for path in kept.iter().rev().skip(MAX_QUARANTINES) {
             // If this fails, the next quarantine removes the rest.
             let _ = std::fs::remove_dir_all(path);
         }
     }
 
-    fn io(&self, source: io::Error) -> DirectoryError {
+    fn io_error(&self, source: io::Error) -> DirectoryError {
         DirectoryError::Io {
             path: self.root.clone(),
             source,
@@ -171,7 +171,7 @@ mod tests {
         let root = parent.path().join("store");
         std::fs::create_dir(&root).unwrap();
         std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let _taken = Directory::take(&root).unwrap();
+        let _taken = DataDirectory::acquire(&root).unwrap();
         assert_eq!(std::fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o700);
     }
 }

@@ -8,10 +8,10 @@ use openraft::ServerState;
 use tokio_util::sync::CancellationToken;
 
 use super::identity::{self, KnownPeers};
-use crate::disk::{self, DiskRoom};
+use crate::disk::{self, DiskMonitor};
 use crate::log::LogStore;
 use crate::metrics::{Metrics, gauge_value};
-use crate::state::State;
+use crate::state::AppliedState;
 use crate::types::{MemberId, Raft};
 
 /// Takes a snapshot when the log is larger than this and larger than the last snapshot, so that the cost of snapshots
@@ -21,37 +21,37 @@ const SNAPSHOT_LOG_BYTES: u64 = 96 << 20;
 pub struct Housekeeper {
     pub raft: Raft,
     pub log: LogStore,
-    pub state: State,
+    pub state: AppliedState,
     pub metrics: Arc<Metrics>,
-    pub disk: Arc<DiskRoom>,
+    pub disk: Arc<DiskMonitor>,
     pub peers_file: PathBuf,
-    pub advertised: MemberId,
+    pub own_id: MemberId,
 }
 
 impl Housekeeper {
     pub async fn run(self, stop: CancellationToken) {
         let mut last_leader = None;
         let mut known = KnownPeers::default();
-        let mut snapshot_asked_at = 0;
+        let mut requested_index = 0;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(disk::LOOK_EVERY) => {}
+                () = tokio::time::sleep(disk::POLL_INTERVAL) => {}
             }
             let disk = Arc::clone(&self.disk);
             tokio::select! {
                 () = stop.cancelled() => return,
                 // The runtime has already reported a panic of this task.
-                _ = tokio::task::spawn_blocking(move || disk.look()) => {}
+                _ = tokio::task::spawn_blocking(move || disk.poll()) => {}
             }
-            self.note_leader(&mut last_leader);
+            self.record_leader(&mut last_leader);
             self.set_gauges();
-            self.remember_peers(&mut known);
-            self.snapshot_when_due(&mut snapshot_asked_at).await;
+            self.save_peers(&mut known);
+            self.snapshot_when_due(&mut requested_index).await;
         }
     }
 
-    fn note_leader(&self, last: &mut Option<MemberId>) {
+    fn record_leader(&self, last: &mut Option<MemberId>) {
         let leader = self.raft.metrics().borrow().current_leader;
         if leader.is_some() && leader != *last {
             tracing::info!(leader, "leader changed");
@@ -79,16 +79,16 @@ impl Housekeeper {
         state.revision.set(gauge_value(boundary.revision));
         state.keys.set(gauge_value(boundary.keys));
         state.window_bytes.set(gauge_value(self.state.window_bytes()));
-        state.watches.set(gauge_value(self.state.watches()));
+        state.watches.set(gauge_value(self.state.watch_count()));
     }
 
     /// A member that lost its store asks these members for a new id.
-    fn remember_peers(&self, known: &mut KnownPeers) {
+    fn save_peers(&self, known: &mut KnownPeers) {
         let metrics = self.raft.metrics();
         let membership = metrics.borrow().membership_config.membership().clone();
         let addresses: Vec<String> = membership
             .nodes()
-            .filter(|(id, _)| **id != self.advertised)
+            .filter(|(id, _)| **id != self.own_id)
             .map(|(_, peer)| peer.address.clone())
             .collect();
         if addresses.is_empty() || addresses == known.addresses {
@@ -101,7 +101,7 @@ impl Housekeeper {
         }
     }
 
-    async fn snapshot_when_due(&self, asked_at: &mut u64) {
+    async fn snapshot_when_due(&self, requested_index: &mut u64) {
         let (last, snapshot) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
@@ -111,8 +111,8 @@ impl Housekeeper {
             )
         };
         // Take one snapshot at a time: the next one is due only after the last requested one exists.
-        let under_way = snapshot < *asked_at;
-        if under_way || last <= snapshot {
+        let in_progress = snapshot < *requested_index;
+        if in_progress || last <= snapshot {
             return;
         }
         let log = self.log.clone();
@@ -120,7 +120,7 @@ impl Housekeeper {
             return;
         };
         if log_bytes > SNAPSHOT_LOG_BYTES.max(self.state.snapshot_bytes() * 2) {
-            *asked_at = last;
+            *requested_index = last;
             if let Err(fatal) = self.raft.trigger().snapshot().await {
                 tracing::warn!(%fatal, "failed to take a snapshot");
             }

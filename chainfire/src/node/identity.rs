@@ -12,7 +12,7 @@ use crate::types::MemberId;
 
 /// The identity of a member in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct MemberIdentity {
     pub cluster_id: String,
     pub member_id: MemberId,
     /// The member still has to request its promotion to voter.
@@ -39,7 +39,7 @@ pub enum IdentityError {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Sealed {
+struct ChecksumEnvelope {
     content: serde_json::Value,
     crc32: u32,
 }
@@ -57,11 +57,13 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, IdentityError
             });
         }
     };
-    let sealed: Sealed = serde_json::from_slice(&text).map_err(|_| damaged())?;
-    if sealed.crc32 != checksum(&sealed.content) {
+    let envelope: ChecksumEnvelope = serde_json::from_slice(&text).map_err(|_| damaged())?;
+    if envelope.crc32 != checksum(&envelope.content) {
         return Err(damaged());
     }
-    serde_json::from_value(sealed.content).map(Some).map_err(|_| damaged())
+    serde_json::from_value(envelope.content)
+        .map(Some)
+        .map_err(|_| damaged())
 }
 
 /// Writes a file with a checksum, and syncs it.
@@ -71,11 +73,11 @@ pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> 
         source,
     };
     let content = serde_json::to_value(value).map_err(|error| context(error.into()))?;
-    let sealed = Sealed {
+    let envelope = ChecksumEnvelope {
         crc32: checksum(&content),
         content,
     };
-    let text = serde_json::to_vec_pretty(&sealed).map_err(|error| context(error.into()))?;
+    let text = serde_json::to_vec_pretty(&envelope).map_err(|error| context(error.into()))?;
     files::replace(path, &text).map_err(context)
 }
 
@@ -91,8 +93,8 @@ mod tests {
     fn an_altered_identity_is_damaged_whatever_was_altered() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("identity.json");
-        assert!(read::<Identity>(&path).unwrap().is_none());
-        let identity = Identity {
+        assert!(read::<MemberIdentity>(&path).unwrap().is_none());
+        let identity = MemberIdentity {
             cluster_id: "c".to_owned(),
             member_id: 3,
             wants_vote: false,
@@ -100,14 +102,14 @@ mod tests {
             founded: true,
         };
         write(&path, &identity).unwrap();
-        assert_eq!(read::<Identity>(&path).unwrap(), Some(identity.clone()));
+        assert_eq!(read::<MemberIdentity>(&path).unwrap(), Some(identity.clone()));
         let text = std::fs::read(&path).unwrap();
         for at in 0..text.len() {
             for bit in 0..8 {
                 let mut altered = text.clone();
                 altered[at] ^= 1 << bit;
                 std::fs::write(&path, &altered).unwrap();
-                match read::<Identity>(&path) {
+                match read::<MemberIdentity>(&path) {
                     Ok(Some(same)) => assert_eq!(same, identity, "byte {at}"),
                     Ok(None) => panic!("byte {at}"),
                     Err(_) => {}

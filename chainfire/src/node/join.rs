@@ -11,7 +11,7 @@ use rustls::ClientConfig;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::identity::{self, Identity};
+use super::identity::{self, MemberIdentity};
 use super::member::Member;
 use super::membership::{self, MembershipError};
 use super::{NodeOptions, StartError};
@@ -21,16 +21,16 @@ use crate::transport;
 use crate::types::Peer;
 
 /// The pause before a refused step is retried.
-const STEP_EVERY: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a new member looks for a member that accepts it.
-pub const JOIN_DEADLINE: Duration = Duration::from_secs(30);
-const ASK_DEADLINE: Duration = Duration::from_secs(10);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after the cluster has refused the address of this member.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A request to join.
 #[derive(Debug)]
-pub struct Ask<'a> {
+pub struct JoinParams<'a> {
     pub name: &'a str,
     pub advertise: &'a str,
     /// A member at this address lost its stored data.
@@ -41,14 +41,18 @@ pub struct Ask<'a> {
 
 /// Asks these members for an id until one grants it, one refuses, or the time is over. Several members may therefore be
 /// started at once, in any order.
-pub async fn ask_for_place(via: &[String], ask: &Ask<'_>, within: Duration) -> Result<Identity, StartError> {
-    let deadline = Instant::now() + within;
+pub async fn request_member_id(
+    via: &[String],
+    params: &JoinParams<'_>,
+    timeout: Duration,
+) -> Result<MemberIdentity, StartError> {
+    let deadline = Instant::now() + timeout;
     loop {
         let mut reasons = Vec::new();
         for address in via {
-            match ask_one(address, ask).await {
+            match send_member_add(address, params).await {
                 Ok(reply) => {
-                    return Ok(Identity {
+                    return Ok(MemberIdentity {
                         cluster_id: reply.cluster_id,
                         member_id: reply.member_id,
                         wants_vote: true,
@@ -65,11 +69,11 @@ pub async fn ask_for_place(via: &[String], ask: &Ask<'_>, within: Duration) -> R
             }
         }
         let reason = reasons.join("; ");
-        if Instant::now() + STEP_EVERY >= deadline {
+        if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(StartError::Join { reason });
         }
         tracing::info!(%reason, "failed to join; retrying");
-        tokio::time::sleep(STEP_EVERY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -81,19 +85,19 @@ fn is_refusal(status: &Status) -> bool {
     )
 }
 
-async fn ask_one(address: &str, ask: &Ask<'_>) -> Result<proto::MemberAddResponse, Status> {
+async fn send_member_add(address: &str, params: &JoinParams<'_>) -> Result<proto::MemberAddResponse, Status> {
     let options = transport::ConnectOptions {
-        tls: ask.tls.cloned(),
+        tls: params.tls.cloned(),
         ..transport::ConnectOptions::default()
     };
     let channel = transport::connect(address, &options).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut request = tonic::Request::new(proto::MemberAddRequest {
-        name: ask.name.to_owned(),
-        address: ask.advertise.to_owned(),
-        cluster_id: ask.cluster_id.to_owned(),
-        lost_store: ask.lost_store,
+        name: params.name.to_owned(),
+        address: params.advertise.to_owned(),
+        cluster_id: params.cluster_id.to_owned(),
+        lost_store: params.lost_store,
     });
-    request.set_timeout(ASK_DEADLINE);
+    request.set_timeout(RPC_TIMEOUT);
     ClusterClient::new(channel)
         .member_add(request)
         .await
@@ -102,18 +106,18 @@ async fn ask_one(address: &str, ask: &Ask<'_>) -> Result<proto::MemberAddRespons
 
 /// Completes what is left of joining: the founder founds the cluster, and a joining member becomes a voter. Also tells
 /// the others if this member has another address than before. Returns when that is done.
-pub async fn settle(member: Arc<Member>, options: NodeOptions, identity_file: PathBuf) {
+pub async fn finish_join(member: Arc<Member>, options: NodeOptions, identity_file: PathBuf) {
     // At the same time, because the others cannot reach a member that has moved.
     tokio::join!(
-        complete(&member, &options, &identity_file),
-        announce(&member, &options.advertise)
+        become_voter(&member, &options, &identity_file),
+        announce_address(&member, &options.advertise)
     );
 }
 
-async fn complete(member: &Member, options: &NodeOptions, identity_file: &Path) {
+async fn become_voter(member: &Member, options: &NodeOptions, identity_file: &Path) {
     let identity = member.identity().clone();
     if identity.founded && identity.member_id == 1 {
-        found(member, options).await;
+        bootstrap(member, options).await;
         return;
     }
     if !identity.wants_vote {
@@ -127,12 +131,12 @@ async fn complete(member: &Member, options: &NodeOptions, identity_file: &Path) 
         if membership.voter_ids().any(|id| id == identity.member_id) && gone {
             break;
         }
-        if let Err(reason) = ask_for_vote(member, &identity).await {
+        if let Err(reason) = request_promotion(member, &identity).await {
             tracing::debug!(%reason, "not a voter yet");
         }
-        tokio::time::sleep(STEP_EVERY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    let settled = Identity {
+    let settled = MemberIdentity {
         wants_vote: false,
         replaces: None,
         founded: true,
@@ -147,37 +151,41 @@ async fn complete(member: &Member, options: &NodeOptions, identity_file: &Path) 
 
 /// Returns when a leader has confirmed that the cluster knows this member by this address. The member's own log proves
 /// nothing: its entry may never be committed, and it may lack a later one.
-async fn announce(member: &Member, address: &str) {
+async fn announce_address(member: &Member, address: &str) {
     let mut refusal = String::new();
     loop {
         let membership = member.membership();
         let known = membership.get_node(&member.id());
         let has_moved = known.is_some_and(|peer| peer.address != address);
-        let asked = match known {
-            Some(_) => ask_to_move(member, address).await,
+        let result = match known {
+            Some(_) => request_address_change(member, address).await,
             // This member does not know the membership yet, or it was removed.
             None => Err(Status::unavailable("")),
         };
-        let Err(status) = asked else { return };
+        let Err(status) = result else { return };
         if has_moved && refusal != status.message() {
             status.message().clone_into(&mut refusal);
             tracing::warn!(address, reason = refusal, "other members cannot reach this member yet");
         }
-        let pause = if is_refusal(&status) { REFUSED_FOR } else { STEP_EVERY };
+        let pause = if is_refusal(&status) {
+            REJECTION_BACKOFF
+        } else {
+            RETRY_INTERVAL
+        };
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Asks every other member, because one that has moved does not hear who leads.
-async fn ask_to_move(member: &Member, address: &str) -> Result<(), Status> {
+async fn request_address_change(member: &Member, address: &str) -> Result<(), Status> {
     let request = proto::MemberMoveRequest {
         cluster_id: member.cluster_id().to_owned(),
         member_id: member.id(),
         address: address.to_owned(),
     };
-    if member.leads() {
-        return match membership::relocate(member, &request).await {
-            Err(error @ (MembershipError::Kv(_) | MembershipError::UnderWay)) => {
+    if member.is_leader() {
+        return match membership::change_address(member, &request).await {
+            Err(error @ (MembershipError::Kv(_) | MembershipError::InProgress)) => {
                 Err(Status::unavailable(error.to_string()))
             }
             moved => moved.map_err(|error| Status::failed_precondition(error.to_string())),
@@ -187,7 +195,7 @@ async fn ask_to_move(member: &Member, address: &str) -> Result<(), Status> {
     let membership = member.membership();
     for (_, peer) in membership.nodes().filter(|(id, _)| **id != member.id()) {
         let mut request = tonic::Request::new(request.clone());
-        request.set_timeout(ASK_DEADLINE);
+        request.set_timeout(RPC_TIMEOUT);
         let mut client = ClusterClient::new(member.peers().channel(&peer.address)?);
         match client.member_move(request).await {
             Ok(_) => return Ok(()),
@@ -198,7 +206,7 @@ async fn ask_to_move(member: &Member, address: &str) -> Result<(), Status> {
     outcome
 }
 
-async fn ask_for_vote(member: &Member, identity: &Identity) -> Result<(), String> {
+async fn request_promotion(member: &Member, identity: &MemberIdentity) -> Result<(), String> {
     let (_, address) = member.leader().ok_or("no leader is known")?;
     let channel = member.peers().channel(&address).map_err(|status| status.to_string())?;
     let mut client = ClusterClient::new(channel);
@@ -208,21 +216,21 @@ async fn ask_for_vote(member: &Member, identity: &Identity) -> Result<(), String
                 dead_id,
                 learner_id: identity.member_id,
             });
-            request.set_timeout(ASK_DEADLINE);
+            request.set_timeout(RPC_TIMEOUT);
             client.member_replace(request).await.map(drop)
         }
         None => {
             let mut request = tonic::Request::new(proto::MemberPromoteRequest {
                 member_id: identity.member_id,
             });
-            request.set_timeout(ASK_DEADLINE);
+            request.set_timeout(RPC_TIMEOUT);
             client.member_promote(request).await.map(drop)
         }
     };
     outcome.map_err(|status| status.message().to_owned())
 }
 
-async fn found(member: &Member, options: &NodeOptions) {
+async fn bootstrap(member: &Member, options: &NodeOptions) {
     let me = Peer {
         name: options.name.clone(),
         address: options.advertise.clone(),
@@ -241,7 +249,7 @@ async fn found(member: &Member, options: &NodeOptions) {
         });
         if let Err(error) = member.proposals().submit_one(command).await {
             tracing::debug!(%error, "cluster not initialized yet");
-            tokio::time::sleep(STEP_EVERY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }

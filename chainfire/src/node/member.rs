@@ -9,41 +9,41 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::directory::Directory;
+use super::directory::DataDirectory;
 use super::housekeeping;
-use super::identity::Identity;
+use super::identity::MemberIdentity;
 use super::{NodeOptions, StartError};
-use crate::disk::DiskRoom;
+use crate::disk::DiskMonitor;
 use crate::kv::KvError;
-use crate::log::{FailureKind, LogOptions, LogStore};
+use crate::log::{LogFailureKind, LogOptions, LogStore};
 use crate::metrics::Metrics;
 use crate::raft::contact::LeaderContact;
-use crate::raft::election::Elections;
-use crate::raft::network::{Network, Peers};
-use crate::raft::proposer::{Proposals, Proposer};
-use crate::raft::reads::{Reader, Reads};
-use crate::raft::setback::Memory;
-use crate::raft::timing::Timing;
-use crate::state::{self, OpenReport, SnapshotStore, State, StateMachine, StateOptions};
+use crate::raft::election::ElectionDriver;
+use crate::raft::network::{Network, PeerPool};
+use crate::raft::proposer::{ProposalQueue, Proposer};
+use crate::raft::reads::{ReadBarrier, ReadIndexWorker};
+use crate::raft::rollback::RollbackDetector;
+use crate::raft::timing::RaftTiming;
+use crate::state::{self, AppliedState, OpenReport, SnapshotStore, StateMachine, StateOptions};
 use crate::types::{MemberId, Membership, Peer, Raft};
 
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running member.
 pub struct Member {
-    identity: Identity,
-    timing: Timing,
+    identity: MemberIdentity,
+    timing: RaftTiming,
     raft: Raft,
     log: LogStore,
-    state: State,
+    state: AppliedState,
     snapshots: SnapshotStore,
-    proposals: Proposals,
-    reads: Reads,
-    peers: Arc<Peers>,
+    proposals: ProposalQueue,
+    reads: ReadBarrier,
+    peers: Arc<PeerPool>,
     contact: Arc<LeaderContact>,
-    disk: Arc<DiskRoom>,
-    repaired: Option<String>,
-    memory: Memory,
+    disk: Arc<DiskMonitor>,
+    repair_reason: Option<String>,
+    rollback_detector: RollbackDetector,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -58,13 +58,13 @@ impl fmt::Debug for Member {
 
 /// Why a member ended without a request to stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
+pub enum MemberFailure {
     /// A write failed because the disk is full.
     DiskFull(String),
     /// The stored data is damaged or unreadable.
     Damaged(String),
     /// The stored data is intact, but older than what other members rely on. The member must be re-seeded.
-    SetBack(String),
+    RolledBack(String),
     /// Another failure. Reopening may help.
     Failed(String),
 }
@@ -72,18 +72,18 @@ pub enum Ending {
 impl Member {
     /// Opens the store and starts replication. Must be called on the runtime that replication will use.
     pub(super) async fn open(
-        directory: &Directory,
-        identity: Identity,
+        directory: &DataDirectory,
+        identity: MemberIdentity,
         options: &NodeOptions,
         metrics: &Arc<Metrics>,
-        disk: Arc<DiskRoom>,
+        disk: Arc<DiskMonitor>,
     ) -> Result<Self, StartError> {
-        let (log, opened) = open_stored(directory, &identity, options, metrics, &disk).await?;
-        let repaired = match opened.report {
-            OpenReport::Sound => None,
+        let (log, opened) = open_storage(directory, &identity, options, metrics, &disk).await?;
+        let repair_reason = match opened.report {
+            OpenReport::Intact => None,
             OpenReport::Rebuilt { reason } => Some(reason),
         };
-        let peers = Arc::new(Peers::new(
+        let peers = Arc::new(PeerPool::new(
             identity.cluster_id.clone(),
             tokio::runtime::Handle::current(),
             options.tls.clone(),
@@ -105,19 +105,19 @@ impl Member {
             peers: Arc::clone(&peers),
             disk: Arc::clone(&disk),
             metrics: Arc::clone(&metrics.raft),
-            progress_told: Mutex::default(),
+            progress_recorded_at: Mutex::default(),
         };
-        let reader = Reader {
+        let reader = ReadIndexWorker {
             id: identity.member_id,
             raft: raft.clone(),
             peers: Arc::clone(&peers),
             state: state.clone(),
             metrics: Arc::clone(&metrics.raft),
         };
-        let (call_deadline, queued) = (options.timing.call_deadline, options.limits.queued_txns);
+        let (call_deadline, queued) = (options.timing.call_timeout, options.limits.queued_txns);
         let member = Self {
             timing: options.timing,
-            memory: Memory::new(log.clone(), state.clone()),
+            rollback_detector: RollbackDetector::new(log.clone(), state.clone()),
             log,
             state,
             snapshots,
@@ -126,7 +126,7 @@ impl Member {
             peers,
             contact,
             disk,
-            repaired,
+            repair_reason,
             stop,
             tasks: TaskTracker::new(),
             identity,
@@ -136,8 +136,8 @@ impl Member {
         Ok(member)
     }
 
-    fn spawn_tasks(&self, directory: &Directory, metrics: &Arc<Metrics>) {
-        let elections = Elections {
+    fn spawn_tasks(&self, directory: &DataDirectory, metrics: &Arc<Metrics>) {
+        let elections = ElectionDriver {
             id: self.identity.member_id,
             raft: self.raft.clone(),
             log: self.log.clone(),
@@ -155,7 +155,7 @@ impl Member {
             metrics: Arc::clone(metrics),
             disk: Arc::clone(&self.disk),
             peers_file: directory.peers(),
-            advertised: self.identity.member_id,
+            own_id: self.identity.member_id,
         };
         self.tasks.spawn(housekeeper.run(self.stop.clone()));
     }
@@ -164,7 +164,7 @@ impl Member {
         self.identity.member_id
     }
 
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &MemberIdentity {
         &self.identity
     }
 
@@ -172,7 +172,7 @@ impl Member {
         &self.identity.cluster_id
     }
 
-    pub fn timing(&self) -> &Timing {
+    pub fn timing(&self) -> &RaftTiming {
         &self.timing
     }
 
@@ -184,27 +184,27 @@ impl Member {
         self.log.clone()
     }
 
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &AppliedState {
         &self.state
     }
 
-    pub fn memory(&self) -> &Memory {
-        &self.memory
+    pub fn rollback_detector(&self) -> &RollbackDetector {
+        &self.rollback_detector
     }
 
     pub fn snapshots(&self) -> &SnapshotStore {
         &self.snapshots
     }
 
-    pub fn proposals(&self) -> &Proposals {
+    pub fn proposals(&self) -> &ProposalQueue {
         &self.proposals
     }
 
-    pub fn reads(&self) -> &Reads {
+    pub fn reads(&self) -> &ReadBarrier {
         &self.reads
     }
 
-    pub fn peers(&self) -> &Arc<Peers> {
+    pub fn peers(&self) -> &Arc<PeerPool> {
         &self.peers
     }
 
@@ -213,16 +213,16 @@ impl Member {
     }
 
     /// Whether the disk is too full for writes, or anything else says that another member should lead.
-    pub fn lacks_room(&self) -> bool {
+    pub fn is_unfit_to_lead(&self) -> bool {
         self.disk.check().is_err() || self.disk.is_slow() || self.contact.is_stalled()
     }
 
     /// Why the applied state was rebuilt when this member was opened, if it was.
-    pub fn repaired(&self) -> Option<&str> {
-        self.repaired.as_deref()
+    pub fn repair_reason(&self) -> Option<&str> {
+        self.repair_reason.as_deref()
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.raft.metrics().borrow().state == ServerState::Leader
     }
 
@@ -240,21 +240,21 @@ impl Member {
     }
 
     /// Waits until the member ends without a request, and returns the reason.
-    pub(super) async fn ended(&self) -> Ending {
+    pub(super) async fn wait_for_exit(&self) -> MemberFailure {
         tokio::select! {
-            setback = self.memory.lost() => Ending::SetBack(setback.to_string()),
-            ending = self.failed() => ending,
+            rollback = self.rollback_detector.detected() => MemberFailure::RolledBack(rollback.to_string()),
+            failure = self.wait_for_failure() => failure,
         }
     }
 
-    async fn failed(&self) -> Ending {
+    async fn wait_for_failure(&self) -> MemberFailure {
         // The server metrics change rarely; the full metrics change with every entry.
-        let mut known = self.raft.server_metrics();
+        let mut metrics_rx = self.raft.server_metrics();
         loop {
             if let Some(reason) = self.state.damage() {
                 return self.classify(reason, true);
             }
-            if let Some(reason) = self.fatal() {
+            if let Some(reason) = self.fatal_error() {
                 return self.classify(reason, false);
             }
             // The log of a leader can fail after the leader has responded.
@@ -262,29 +262,31 @@ impl Member {
                 return self.classify("the log has stopped".to_owned(), false);
             }
             // Neither a log failure nor damage found by a read triggers a notification, so check periodically.
-            match tokio::time::timeout(Duration::from_millis(500), known.changed()).await {
+            match tokio::time::timeout(Duration::from_millis(500), metrics_rx.changed()).await {
                 Ok(Ok(())) | Err(_) => {}
                 Ok(Err(_)) => {
-                    let reason = self.fatal().unwrap_or_else(|| "replication has stopped".to_owned());
+                    let reason = self
+                        .fatal_error()
+                        .unwrap_or_else(|| "replication has stopped".to_owned());
                     return self.classify(reason, false);
                 }
             }
         }
     }
 
-    fn fatal(&self) -> Option<String> {
+    fn fatal_error(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         metrics.running_state.as_ref().err().map(ToString::to_string)
     }
 
-    fn classify(&self, reason: String, damaged: bool) -> Ending {
+    fn classify(&self, reason: String, damaged: bool) -> MemberFailure {
         match self.log.last_failure() {
-            Some(failure) if failure.kind == FailureKind::DiskFull => Ending::DiskFull(failure.to_string()),
-            Some(failure) => Ending::Failed(format!("{reason}: {failure}")),
-            None if reason.contains("No space left") => Ending::DiskFull(reason),
-            None if damaged => Ending::Damaged(reason),
-            None => Ending::Failed(reason),
+            Some(failure) if failure.kind == LogFailureKind::DiskFull => MemberFailure::DiskFull(failure.to_string()),
+            Some(failure) => MemberFailure::Failed(format!("{reason}: {failure}")),
+            None if reason.contains("No space left") => MemberFailure::DiskFull(reason),
+            None if damaged => MemberFailure::Damaged(reason),
+            None => MemberFailure::Failed(reason),
         }
     }
 
@@ -307,10 +309,10 @@ impl Member {
 
     /// Takes a snapshot of the currently applied state and returns its index.
     pub async fn take_snapshot(&self) -> Result<u64, KvError> {
-        let wanted = self.state.boundary().applied.map_or(0, |id| id.index);
-        let mut known = self.raft.metrics();
+        let target_index = self.state.boundary().applied.map_or(0, |id| id.index);
+        let mut metrics_rx = self.raft.metrics();
         let taken = |metrics: &openraft::RaftMetrics<MemberId, Peer>| metrics.snapshot.map_or(0, |id| id.index);
-        if taken(&known.borrow()) < wanted {
+        if taken(&metrics_rx.borrow()) < target_index {
             self.raft
                 .trigger()
                 .snapshot()
@@ -319,21 +321,21 @@ impl Member {
                     reason: fatal.to_string(),
                 })?;
         }
-        let waiting = known.wait_for(|metrics| taken(metrics) >= wanted);
-        match tokio::time::timeout(SNAPSHOT_DEADLINE, waiting).await {
+        let waiting = metrics_rx.wait_for(|metrics| taken(metrics) >= target_index);
+        match tokio::time::timeout(SNAPSHOT_TIMEOUT, waiting).await {
             Ok(Ok(metrics)) => Ok(taken(&metrics)),
             Ok(Err(_)) => Err(KvError::Unavailable {
                 reason: "shutting down".to_owned(),
             }),
             Err(_) => Err(KvError::Timeout {
-                waited_ms: u64::try_from(SNAPSHOT_DEADLINE.as_millis()).unwrap_or(u64::MAX),
+                waited_ms: u64::try_from(SNAPSHOT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
                 reason: "the snapshot is still in progress".to_owned(),
             }),
         }
     }
 
     /// The error for requests that arrive while there is no leader.
-    pub fn no_leader(&self) -> KvError {
+    pub fn no_leader_error(&self) -> KvError {
         KvError::NoLeader {
             reason: format!("member {} has no leader", self.id()),
         }
@@ -347,7 +349,7 @@ async fn start_raft(
     log: &LogStore,
     machine: StateMachine,
 ) -> Result<Raft, StartError> {
-    let machine = machine.behind(log.sync_gate());
+    let machine = machine.with_sync_gate(log.sync_gate());
     let config = options
         .timing
         .openraft_config()
@@ -362,30 +364,30 @@ async fn start_raft(
         })
 }
 
-async fn open_stored(
-    directory: &Directory,
-    identity: &Identity,
+async fn open_storage(
+    directory: &DataDirectory,
+    identity: &MemberIdentity,
     options: &NodeOptions,
     metrics: &Arc<Metrics>,
-    disk: &Arc<DiskRoom>,
-) -> Result<(LogStore, state::Opened), StartError> {
+    disk: &Arc<DiskMonitor>,
+) -> Result<(LogStore, state::OpenedState), StartError> {
     use openraft::storage::RaftLogStorage;
     let mut log_options = LogOptions::new(directory.log(), directory.watermark());
     let (observe, disk) = (metrics.fsync_observer(), Arc::clone(disk));
     log_options.observe_sync = Arc::new(move |took| {
         observe(took);
-        disk.note_sync(took);
+        disk.record_sync(took);
     });
     log_options.own_id = Some(identity.member_id);
     let mut log = tokio::task::spawn_blocking(move || LogStore::open(log_options))
         .await
         .map_err(StartError::from_panic)??;
-    let held = log.get_log_state().await.map_err(|error| StartError::Raft {
+    let log_state = log.get_log_state().await.map_err(|error| StartError::Raft {
         reason: error.to_string(),
     })?;
     let extent = state::LogExtent {
-        purged: held.last_purged_log_id,
-        last: held.last_log_id,
+        purged: log_state.last_purged_log_id,
+        last: log_state.last_log_id,
     };
     let state_options = StateOptions {
         directory: directory.root().to_owned(),
@@ -396,6 +398,6 @@ async fn open_stored(
     let opened = tokio::task::spawn_blocking(move || state::open(&state_options, extent, state_metrics))
         .await
         .map_err(StartError::from_panic)??;
-    log.know_committed(opened.snapshot_at);
+    log.set_known_committed(opened.snapshot_log_id);
     Ok((log, opened))
 }

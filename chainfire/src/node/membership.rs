@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use super::member::Member;
 use crate::kv::KvError;
 use crate::proto;
-use crate::state::Answer;
+use crate::state::CommandResult;
 use crate::types::{MemberId, Membership, Peer};
 
 /// A learner may be promoted if it lacks at most this many entries.
-const CAUGHT_UP_WITHIN: u64 = 200;
-const PROBE_DEADLINE: Duration = Duration::from_millis(700);
-const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
+const MAX_PROMOTION_LAG: u64 = 200;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
@@ -28,13 +28,13 @@ pub enum MembershipError {
     #[error("learner {id} has not caught up: {behind} entries behind; try again later")]
     Behind { id: MemberId, behind: u64 },
     #[error(
-        "refused: {change} would leave the voters {voters:?}, of which only {answering:?} are \
+        "refused: {change} would leave the voters {voters:?}, of which only {reachable:?} are \
          reachable: no quorum"
     )]
     NoQuorum {
         change: String,
         voters: Vec<MemberId>,
-        answering: Vec<MemberId>,
+        reachable: Vec<MemberId>,
     },
     #[error("refused: member {id} is the last voter")]
     LastVoter { id: MemberId },
@@ -44,31 +44,31 @@ pub enum MembershipError {
         "member {id} still responds at {address}: the member requesting the address change may be \
          a clone"
     )]
-    StillThere { id: MemberId, address: String },
+    OldAddressActive { id: MemberId, address: String },
     #[error("member {id} is unreachable at {address}")]
-    NotThere { id: MemberId, address: String },
+    Unreachable { id: MemberId, address: String },
     #[error("invalid address {address:?}, expected HOST:PORT: {reason}")]
     BadAddress { address: String, reason: String },
     #[error("member {id} cannot apply feature level {level} ({reason}): upgrade every member first")]
     TooOld { id: MemberId, level: u32, reason: String },
     #[error("cluster mismatch: this is cluster {ours}, but the request is for {theirs}")]
-    OtherCluster { ours: String, theirs: String },
+    ClusterMismatch { ours: String, theirs: String },
     #[error("another membership change is in progress; try again")]
-    UnderWay,
+    InProgress,
     #[error(transparent)]
     Kv(#[from] KvError),
 }
 
 /// The id that a joining member gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct MemberAssignment {
     pub id: MemberId,
     /// The voter that the new member replaces. The old id must never vote again.
     pub replaces: Option<MemberId>,
 }
 
 /// Adds a learner. A repeated request gets the same id.
-pub async fn add(member: &Member, request: &proto::MemberAddRequest) -> Result<Place, MembershipError> {
+pub async fn add(member: &Member, request: &proto::MemberAddRequest) -> Result<MemberAssignment, MembershipError> {
     check_request(member, &request.cluster_id, &request.address)?;
     let membership = member.membership();
     let mut replaces = None;
@@ -87,29 +87,29 @@ pub async fn add(member: &Member, request: &proto::MemberAddRequest) -> Result<P
         }
     }
     if let Some(id) = stale {
-        if matched(member, id) == 0 {
+        if match_index(member, id) == 0 {
             // The same machine repeats its request and has not used this id yet.
-            return Ok(Place { id, replaces });
+            return Ok(MemberAssignment { id, replaces });
         }
-        bounded(
+        await_change(
             member
                 .raft()
                 .change_membership(ChangeMembers::RemoveNodes([id].into()), true),
         )
         .await?;
     }
-    let id = allot(member).await?;
+    let id = allocate_id(member).await?;
     let peer = Peer {
         name: request.name.clone(),
         address: request.address.clone(),
     };
-    bounded(member.raft().add_learner(id, peer, false)).await?;
-    Ok(Place { id, replaces })
+    await_change(member.raft().add_learner(id, peer, false)).await?;
+    Ok(MemberAssignment { id, replaces })
 }
 
 fn check_request(member: &Member, cluster_id: &str, address: &str) -> Result<(), MembershipError> {
     if !cluster_id.is_empty() && cluster_id != member.cluster_id() {
-        return Err(MembershipError::OtherCluster {
+        return Err(MembershipError::ClusterMismatch {
             ours: member.cluster_id().to_owned(),
             theirs: cluster_id.to_owned(),
         });
@@ -123,12 +123,12 @@ fn check_request(member: &Member, cluster_id: &str, address: &str) -> Result<(),
     Ok(())
 }
 
-async fn allot(member: &Member) -> Result<MemberId, MembershipError> {
+async fn allocate_id(member: &Member) -> Result<MemberId, MembershipError> {
     let command = proto::command::Command::AllotMember(proto::AllotMember {
         request_id: uuid::Uuid::new_v4().to_string(),
     });
     match member.proposals().submit_one(command).await? {
-        Answer::MemberId(id) => Ok(id),
+        CommandResult::MemberId(id) => Ok(id),
         other => Err(MembershipError::Kv(KvError::Internal {
             reason: format!("unexpected response to a member ID request: {other:?}"),
         })),
@@ -138,14 +138,14 @@ async fn allot(member: &Member) -> Result<MemberId, MembershipError> {
 /// Makes a learner a voter.
 pub async fn promote(member: &Member, id: MemberId) -> Result<(), MembershipError> {
     let membership = member.membership();
-    known(&membership, id)?;
+    check_exists(&membership, id)?;
     if membership.voter_ids().any(|voter| voter == id) {
         return Err(MembershipError::AlreadyVoter { id });
     }
-    caught_up(member, id)?;
-    let voters = with(&voters(&membership), Some(id), None);
-    quorum_answers(member, &voters, &format!("promoting member {id}")).await?;
-    bounded(
+    check_caught_up(member, id)?;
+    let voters = changed_voters(&voters(&membership), Some(id), None);
+    check_quorum(member, &voters, &format!("promoting member {id}")).await?;
+    await_change(
         member
             .raft()
             .change_membership(ChangeMembers::AddVoterIds([id].into()), true),
@@ -156,10 +156,10 @@ pub async fn promote(member: &Member, id: MemberId) -> Result<(), MembershipErro
 /// Removes a member.
 pub async fn remove(member: &Member, id: MemberId) -> Result<(), MembershipError> {
     let membership = member.membership();
-    known(&membership, id)?;
+    check_exists(&membership, id)?;
     let before = voters(&membership);
     if !before.contains(&id) {
-        return bounded(
+        return await_change(
             member
                 .raft()
                 .change_membership(ChangeMembers::RemoveNodes([id].into()), true),
@@ -169,9 +169,9 @@ pub async fn remove(member: &Member, id: MemberId) -> Result<(), MembershipError
     if before.len() == 1 {
         return Err(MembershipError::LastVoter { id });
     }
-    let after = with(&before, None, Some(id));
-    quorum_answers(member, &after, &format!("removing member {id}")).await?;
-    bounded(
+    let after = changed_voters(&before, None, Some(id));
+    check_quorum(member, &after, &format!("removing member {id}")).await?;
+    await_change(
         member
             .raft()
             .change_membership(ChangeMembers::RemoveVoters([id].into()), false),
@@ -180,7 +180,7 @@ pub async fn remove(member: &Member, id: MemberId) -> Result<(), MembershipError
 }
 
 /// Changes the address of a member that has started with another one.
-pub async fn relocate(member: &Member, request: &proto::MemberMoveRequest) -> Result<(), MembershipError> {
+pub async fn change_address(member: &Member, request: &proto::MemberMoveRequest) -> Result<(), MembershipError> {
     check_request(member, &request.cluster_id, &request.address)?;
     let (id, address) = (request.member_id, request.address.clone());
     let membership = member.membership();
@@ -188,45 +188,45 @@ pub async fn relocate(member: &Member, request: &proto::MemberMoveRequest) -> Re
     if before.address == address {
         // An entry that is not committed is lost with its leader, and a deposed leader does not know the later ones.
         let entry = *member.raft().metrics().borrow().membership_config.log_id();
-        let confirmed = tokio::time::timeout(member.timing().call_deadline, member.raft().get_read_log_id()).await;
+        let confirmed = tokio::time::timeout(member.timing().call_timeout, member.raft().get_read_log_id()).await;
         let is_committed = matches!(confirmed, Ok(Ok((_, applied))) if applied >= entry);
-        return is_committed.then_some(()).ok_or(MembershipError::UnderWay);
+        return is_committed.then_some(()).ok_or(MembershipError::InProgress);
     }
     // Members are also found by their address, for example to remove them.
     if let Some((id, _)) = membership.nodes().find(|(_, peer)| peer.address == address) {
         return Err(MembershipError::AddressTaken { address, id: *id });
     }
-    if id != member.id() && answers_at(member, id, Some(&before.address)).await {
+    if id != member.id() && is_reachable_at(member, id, Some(&before.address)).await {
         let address = before.address.clone();
-        return Err(MembershipError::StillThere { id, address });
+        return Err(MembershipError::OldAddressActive { id, address });
     }
-    if !answers_at(member, id, Some(&address)).await {
-        return Err(MembershipError::NotThere { id, address });
+    if !is_reachable_at(member, id, Some(&address)).await {
+        return Err(MembershipError::Unreachable { id, address });
     }
     let name = before.name.clone();
     let nodes = [(id, Peer { name, address })].into();
-    bounded(member.raft().change_membership(ChangeMembers::SetNodes(nodes), true)).await
+    await_change(member.raft().change_membership(ChangeMembers::SetNodes(nodes), true)).await
 }
 
 /// Replaces a dead voter by a learner, in one change.
 pub async fn replace(member: &Member, dead: MemberId, learner: MemberId) -> Result<(), MembershipError> {
     let membership = member.membership();
-    known(&membership, learner)?;
+    check_exists(&membership, learner)?;
     let before = voters(&membership);
     if before.contains(&learner) && membership.get_node(&dead).is_none() {
         return Ok(());
     }
-    caught_up(member, learner)?;
-    let after = with(&before, Some(learner), Some(dead));
-    quorum_answers(member, &after, &format!("replacing member {dead} with {learner}")).await?;
+    check_caught_up(member, learner)?;
+    let after = changed_voters(&before, Some(learner), Some(dead));
+    check_quorum(member, &after, &format!("replacing member {dead} with {learner}")).await?;
     let change = ChangeMembers::ReplaceAllVoters(after);
-    bounded(member.raft().change_membership(change, false)).await
+    await_change(member.raft().change_membership(change, false)).await
 }
 
 /// Refuses a feature level if a member does not know it, or does not report which level it knows.
-pub async fn all_know_level(member: &Member, level: u32) -> Result<(), MembershipError> {
+pub async fn check_feature_level(member: &Member, level: u32) -> Result<(), MembershipError> {
     for (id, peer) in member.membership().nodes().filter(|(id, _)| **id != member.id()) {
-        let known = known_level(member, &peer.address).await;
+        let known = supported_level(member, &peer.address).await;
         let reason = match known {
             Ok(known) if known >= level => continue,
             Ok(known) => format!("supports up to level {known}"),
@@ -237,13 +237,13 @@ pub async fn all_know_level(member: &Member, level: u32) -> Result<(), Membershi
     Ok(())
 }
 
-async fn known_level(member: &Member, address: &str) -> Result<u32, String> {
+async fn supported_level(member: &Member, address: &str) -> Result<u32, String> {
     let channel = member
         .peers()
         .channel(address)
         .map_err(|status| status.message().to_owned())?;
     let mut client = proto::cluster_client::ClusterClient::new(channel);
-    let status = tokio::time::timeout(PROBE_DEADLINE, client.status(proto::StatusRequest {})).await;
+    let status = tokio::time::timeout(PROBE_TIMEOUT, client.status(proto::StatusRequest {})).await;
     match status {
         Ok(Ok(status)) => Ok(status.into_inner().known_feature_level),
         Ok(Err(status)) => Err(status.message().to_owned()),
@@ -255,7 +255,11 @@ fn voters(membership: &Membership) -> BTreeSet<MemberId> {
     membership.voter_ids().collect()
 }
 
-fn with(before: &BTreeSet<MemberId>, added: Option<MemberId>, removed: Option<MemberId>) -> BTreeSet<MemberId> {
+fn changed_voters(
+    before: &BTreeSet<MemberId>,
+    added: Option<MemberId>,
+    removed: Option<MemberId>,
+) -> BTreeSet<MemberId> {
     before
         .iter()
         .copied()
@@ -264,7 +268,7 @@ fn with(before: &BTreeSet<MemberId>, added: Option<MemberId>, removed: Option<Me
         .collect()
 }
 
-fn known(membership: &Membership, id: MemberId) -> Result<(), MembershipError> {
+fn check_exists(membership: &Membership, id: MemberId) -> Result<(), MembershipError> {
     match membership.get_node(&id) {
         Some(_) => Ok(()),
         None => Err(MembershipError::Unknown { id }),
@@ -272,64 +276,64 @@ fn known(membership: &Membership, id: MemberId) -> Result<(), MembershipError> {
 }
 
 /// The last index that a member is known to have in its log.
-fn matched(member: &Member, id: MemberId) -> u64 {
+fn match_index(member: &Member, id: MemberId) -> u64 {
     let metrics = member.raft().metrics();
     let metrics = metrics.borrow();
     let progress = metrics.replication.as_ref().and_then(|all| all.get(&id).copied());
     progress.flatten().map_or(0, |log_id| log_id.index)
 }
 
-fn caught_up(member: &Member, id: MemberId) -> Result<(), MembershipError> {
+fn check_caught_up(member: &Member, id: MemberId) -> Result<(), MembershipError> {
     let last = member.raft().metrics().borrow().last_log_index.unwrap_or(0);
-    let behind = last.saturating_sub(matched(member, id));
-    if behind > CAUGHT_UP_WITHIN {
+    let behind = last.saturating_sub(match_index(member, id));
+    if behind > MAX_PROMOTION_LAG {
         return Err(MembershipError::Behind { id, behind });
     }
     Ok(())
 }
 
 /// Checks that a majority of the future voters responds.
-async fn quorum_answers(member: &Member, voters: &BTreeSet<MemberId>, change: &str) -> Result<(), MembershipError> {
+async fn check_quorum(member: &Member, voters: &BTreeSet<MemberId>, change: &str) -> Result<(), MembershipError> {
     let membership = member.membership();
     let membership = &membership;
     let probes = voters.iter().map(|id| async move {
         let address = membership.get_node(id).map(|peer| peer.address.as_str());
-        answers_at(member, *id, address).await.then_some(*id)
+        is_reachable_at(member, *id, address).await.then_some(*id)
     });
-    let answering: Vec<MemberId> = futures::future::join_all(probes).await.into_iter().flatten().collect();
-    if answering.len() * 2 > voters.len() {
+    let reachable: Vec<MemberId> = futures::future::join_all(probes).await.into_iter().flatten().collect();
+    if reachable.len() * 2 > voters.len() {
         return Ok(());
     }
     Err(MembershipError::NoQuorum {
         change: change.to_owned(),
         voters: voters.iter().copied().collect(),
-        answering,
+        reachable,
     })
 }
 
 /// Whether this member answers at this address. The one that asks does.
-async fn answers_at(member: &Member, id: MemberId, address: Option<&str>) -> bool {
+async fn is_reachable_at(member: &Member, id: MemberId, address: Option<&str>) -> bool {
     if id == member.id() {
         return true;
     }
     let Some(address) = address else {
         return false;
     };
-    let question = proto::PreVoteRequest {
+    let probe = proto::PreVoteRequest {
         candidate: member.id(),
         ..proto::PreVoteRequest::default()
     };
-    let deadline = Instant::now() + PROBE_DEADLINE;
-    member.peers().pre_vote(id, address, question, deadline).await.is_ok()
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    member.peers().pre_vote(id, address, probe, deadline).await.is_ok()
 }
 
-async fn bounded<T>(
+async fn await_change<T>(
     change: impl Future<Output = Result<T, RaftError<MemberId, ClientWriteError<MemberId, Peer>>>>,
 ) -> Result<(), MembershipError> {
-    match tokio::time::timeout(CHANGE_DEADLINE, change).await {
+    match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))))) => {
-            Err(MembershipError::UnderWay)
+            Err(MembershipError::InProgress)
         }
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(MembershipError::Kv(KvError::NoLeader {

@@ -34,17 +34,17 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::claim::Claim;
-use crate::kv::{KvError, Limits};
+use crate::kv::{KvError, KvLimits};
 use crate::metrics::Metrics;
-use crate::raft::timing::Timing;
+use crate::raft::timing::RaftTiming;
 use crate::types::MemberId;
 
 pub use directory::DirectoryError;
-pub use identity::Identity;
+pub use identity::MemberIdentity;
 pub use member::Member;
-pub use recover::{KnownMember, RecoverError, Survivor, finish_begun};
-pub use restore::{Restored, restore_directory};
-pub use store::Store;
+pub use recover::{ClusterRecovery, FormerMember, RecoverError, resume_recovery};
+pub use restore::{PreparedRestore, restore_directory};
+pub use store::RaftKv;
 pub use supervisor::StartError;
 
 /// The settings of a member.
@@ -54,9 +54,9 @@ pub struct NodeOptions {
     pub name: String,
     /// The address at which other members reach this one: `host:port`.
     pub advertise: String,
-    pub start: Start,
-    pub limits: Limits,
-    pub timing: Timing,
+    pub start: StartMode,
+    pub limits: KvLimits,
+    pub timing: RaftTiming,
     /// Refuses writes while the disk has less free space than this, or than 1/16 of a small disk.
     pub disk_reserve_bytes: u64,
     /// Encrypts connections to other members. `None`: they are not encrypted.
@@ -67,11 +67,11 @@ pub struct NodeOptions {
 
 /// How a directory without an identity gets one. A directory that already has an identity keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
+pub enum StartMode {
     /// Only resume the member that the directory already contains.
     Resume,
     /// Found a new cluster with this member alone.
-    Found,
+    Bootstrap,
     /// Join a cluster through any of these members.
     Join { via: Vec<String>, as_learner: bool },
 }
@@ -87,8 +87,8 @@ struct Inner {
     options: NodeOptions,
     metrics: Arc<Metrics>,
     replication: tokio::runtime::Handle,
-    phase: watch::Sender<Phase>,
-    pace: watch::Sender<u32>,
+    phase: watch::Sender<NodePhase>,
+    timing_scale: watch::Sender<u32>,
     stop: CancellationToken,
     supervisor: Mutex<Option<tokio::task::JoinHandle<()>>>,
     /// Locks the directory while this node uses it.
@@ -97,7 +97,7 @@ struct Inner {
 
 /// The current phase of a node.
 #[derive(Debug, Clone)]
-pub enum Phase {
+pub enum NodePhase {
     Serving(Arc<Member>),
     /// The node does not serve, for this reason. It resumes by itself when the reason goes away.
     Down {
@@ -127,20 +127,20 @@ impl Node {
     /// The running member, or the reason why none is running.
     pub fn member(&self) -> Result<Arc<Member>, KvError> {
         match &*self.inner.phase.borrow() {
-            Phase::Serving(member) => Ok(Arc::clone(member)),
-            Phase::Down { problem } => Err(problem.clone()),
-            Phase::Stopped => Err(KvError::Unavailable {
+            NodePhase::Serving(member) => Ok(Arc::clone(member)),
+            NodePhase::Down { problem } => Err(problem.clone()),
+            NodePhase::Stopped => Err(KvError::Unavailable {
                 reason: "shutting down".to_owned(),
             }),
         }
     }
 
-    /// Stretches the member's [`Timing`] by this factor, also at later starts. The member reopens for that within seconds;
+    /// Stretches the member's [`RaftTiming`] by this factor, also at later starts. The member reopens for that within seconds;
     /// if all members are told at once, they do so one after the other.
-    pub fn set_pace(&self, pace: u32) {
+    pub fn set_timing_scale(&self, scale: u32) {
         self.inner
-            .pace
-            .send_if_modified(|known| std::mem::replace(known, pace) != pace);
+            .timing_scale
+            .send_if_modified(|known| std::mem::replace(known, scale) != scale);
     }
 
     /// The runtime that replication runs on.
@@ -148,13 +148,13 @@ impl Node {
         &self.inner.replication
     }
 
-    pub fn phase(&self) -> watch::Receiver<Phase> {
+    pub fn phase(&self) -> watch::Receiver<NodePhase> {
         self.inner.phase.subscribe()
     }
 
     /// The key-value store, accessed through this member.
-    pub fn kv(&self) -> Store {
-        Store::new(self.clone())
+    pub fn kv(&self) -> RaftKv {
+        RaftKv::new(self.clone())
     }
 
     /// The id of the running member; 0 when there is none.

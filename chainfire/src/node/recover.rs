@@ -23,26 +23,26 @@ use bytes::Bytes;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use rustls::ClientConfig;
 
-use super::directory::{Directory, DirectoryError};
-use super::identity::{self, Identity, IdentityError};
+use super::directory::{DataDirectory, DirectoryError};
+use super::identity::{self, IdentityError, MemberIdentity};
 use crate::claim::Claim;
 use crate::files;
-use crate::kv::{KvError, Limits};
+use crate::kv::{KvError, KvLimits};
 use crate::log::{LogOptions, LogStore, OpenError};
 use crate::metrics::Metrics;
 use crate::proto::{self, cluster_client::ClusterClient};
 use crate::state::{
-    self, Digest, Row, SnapshotError, SnapshotFile, SnapshotReader, SnapshotStore, State, StateError, StateOptions,
-    write_snapshot_file,
+    self, AppliedState, Row, SnapshotError, SnapshotFile, SnapshotReader, SnapshotStore, StateDigest, StateError,
+    StateOptions, write_snapshot_file,
 };
 use crate::transport;
 use crate::types::{MemberId, Membership, StoredMembership};
 
 /// The new cluster skips this many revisions, so that it never reuses a revision that the lost members issued.
-const REVISIONS_AHEAD: u64 = 1_000_000_000;
-const REPLAYED_AT_ONCE: u64 = 256;
+const REVISION_BUMP: u64 = 1_000_000_000;
+const REPLAY_BATCH_SIZE: u64 = 256;
 /// A member that needs more time counts as not responding.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
@@ -70,79 +70,80 @@ pub enum RecoverError {
 
 /// A member of the old cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KnownMember {
+pub struct FormerMember {
     pub id: MemberId,
     pub name: String,
     pub address: String,
-    pub votes: bool,
+    pub is_voter: bool,
     /// This is the member that is being recovered.
-    pub is_own: bool,
+    pub is_local: bool,
 }
 
 /// The data to recover, completely read. Nothing has been changed yet.
 #[derive(Debug)]
-pub struct Survivor {
-    directory: Directory,
+pub struct ClusterRecovery {
+    directory: DataDirectory,
     _lock: Claim,
-    source: Source,
+    source: RecoverySource,
     meta: proto::StateMeta,
-    own: Option<MemberId>,
+    own_id: Option<MemberId>,
 }
 
 #[derive(Debug)]
-enum Source {
-    Member { log: LogStore, state: State },
+enum RecoverySource {
+    Member { log: LogStore, state: AppliedState },
     Backup(PathBuf),
 }
 
 /// Completes a recovery that a crash interrupted. Returns the new cluster id if there was one to complete.
-pub fn finish_begun(root: &Path) -> Result<Option<String>, RecoverError> {
-    if !root.join("identity.json").exists() && !Directory::recovered_in(root).exists() {
+pub fn resume_recovery(root: &Path) -> Result<Option<String>, RecoverError> {
+    if !root.join("identity.json").exists() && !DataDirectory::recovery_file_in(root).exists() {
         return Ok(None);
     }
-    let (directory, _lock) = Directory::take(root)?;
-    if !directory.recovered().exists() {
+    let (directory, _lock) = DataDirectory::acquire(root)?;
+    if !directory.recovery_file().exists() {
         return Ok(None);
     }
     finish(&directory).map(Some)
 }
 
-impl Survivor {
+impl ClusterRecovery {
     /// Opens the member in this directory.
-    pub async fn of_member(root: &Path, limits: Limits) -> Result<Self, RecoverError> {
+    pub async fn from_member(root: &Path, limits: KvLimits) -> Result<Self, RecoverError> {
         if !root.join("identity.json").exists() {
             let directory = root.to_owned();
             return Err(RecoverError::NoMember { directory });
         }
-        let (directory, lock) = Directory::take(root)?;
-        let identity = identity::read::<Identity>(&directory.identity())?.ok_or_else(|| RecoverError::NoMember {
-            directory: root.to_owned(),
-        })?;
+        let (directory, lock) = DataDirectory::acquire(root)?;
+        let identity =
+            identity::read::<MemberIdentity>(&directory.identity())?.ok_or_else(|| RecoverError::NoMember {
+                directory: root.to_owned(),
+            })?;
         let (log, state) = replay(&directory, limits).await?;
         let meta = state.boundary().to_meta();
         Ok(Self {
             directory,
             _lock: lock,
-            source: Source::Member { log, state },
+            source: RecoverySource::Member { log, state },
             meta,
-            own: Some(identity.member_id),
+            own_id: Some(identity.member_id),
         })
     }
 
     /// Opens a backup that will be restored into this directory.
-    pub fn of_backup(file: &Path, root: &Path) -> Result<Self, RecoverError> {
+    pub fn from_backup(file: &Path, root: &Path) -> Result<Self, RecoverError> {
         let checked = SnapshotFile::open_checked(file)?;
         if root.join("identity.json").exists() || root.join("log").exists() {
             let directory = root.to_owned();
             return Err(RecoverError::NotEmpty { directory });
         }
-        let (directory, lock) = Directory::take(root)?;
+        let (directory, lock) = DataDirectory::acquire(root)?;
         Ok(Self {
             directory,
             _lock: lock,
-            source: Source::Backup(file.to_owned()),
+            source: RecoverySource::Backup(file.to_owned()),
             meta: checked.meta,
-            own: None,
+            own_id: None,
         })
     }
 
@@ -155,33 +156,33 @@ impl Survivor {
         self.meta.revision
     }
 
-    pub fn members(&self) -> Result<Vec<KnownMember>, RecoverError> {
+    pub fn members(&self) -> Result<Vec<FormerMember>, RecoverError> {
         let unreadable = |reason: String| RecoverError::Members { reason };
         let stored = self.meta.membership.clone().unwrap_or_default();
         let stored = StoredMembership::try_from(stored).map_err(|error| unreadable(error.to_string()))?;
         let membership: &Membership = stored.membership();
         let voters: Vec<MemberId> = membership.voter_ids().collect();
-        let known = membership.nodes().map(|(id, peer)| KnownMember {
+        let known = membership.nodes().map(|(id, peer)| FormerMember {
             id: *id,
             name: peer.name.clone(),
             address: peer.address.clone(),
-            votes: voters.contains(id),
-            is_own: Some(*id) == self.own,
+            is_voter: voters.contains(id),
+            is_local: Some(*id) == self.own_id,
         });
         Ok(known.collect())
     }
 
     /// The other members of the old cluster that respond now. `tls` is what members connect with.
-    pub async fn answering(&self, tls: Option<Arc<ClientConfig>>) -> Result<Vec<KnownMember>, RecoverError> {
+    pub async fn reachable_members(&self, tls: Option<Arc<ClientConfig>>) -> Result<Vec<FormerMember>, RecoverError> {
         let options = transport::ConnectOptions {
             tls,
             ..transport::ConnectOptions::default()
         };
-        let others: Vec<KnownMember> = self.members()?.into_iter().filter(|member| !member.is_own).collect();
-        let asked = others
+        let others: Vec<FormerMember> = self.members()?.into_iter().filter(|member| !member.is_local).collect();
+        let probes = others
             .iter()
-            .map(|member| answers(&member.address, &options, &self.meta.cluster_id));
-        let answers = futures::future::join_all(asked).await;
+            .map(|member| is_reachable(&member.address, &options, &self.meta.cluster_id));
+        let answers = futures::future::join_all(probes).await;
         let answering = others.into_iter().zip(answers).filter(|(_, answers)| *answers);
         Ok(answering.map(|(member, _)| member).collect())
     }
@@ -189,22 +190,22 @@ impl Survivor {
     /// All stored keys and values.
     pub fn values(&self) -> Result<BTreeMap<Bytes, Bytes>, RecoverError> {
         let mut values = BTreeMap::new();
-        self.each_row(|key, row| {
+        self.for_each_row(|key, row| {
             values.insert(key, row.value);
             Ok(())
         })?;
         Ok(values)
     }
 
-    fn each_row(&self, mut take: impl FnMut(Bytes, Row) -> Result<(), RecoverError>) -> Result<(), RecoverError> {
+    fn for_each_row(&self, mut take: impl FnMut(Bytes, Row) -> Result<(), RecoverError>) -> Result<(), RecoverError> {
         match &self.source {
-            Source::Member { state, .. } => {
+            RecoverySource::Member { state, .. } => {
                 for row in state.pin(0)?.rows() {
                     let (key, row) = row?;
                     take(key, row)?;
                 }
             }
-            Source::Backup(file) => {
+            RecoverySource::Backup(file) => {
                 let mut reader = SnapshotReader::open(file)?;
                 while let Some((key, row)) = reader.next_row()? {
                     take(key, row)?;
@@ -218,11 +219,11 @@ impl Survivor {
     /// cluster id.
     pub fn recover(self, name: &str, advertise: &str, changes: BTreeMap<Bytes, Bytes>) -> Result<String, RecoverError> {
         let mut rows = BTreeMap::new();
-        self.each_row(|key, row| {
+        self.for_each_row(|key, row| {
             rows.insert(key, row);
             Ok(())
         })?;
-        let revision = self.meta.revision + REVISIONS_AHEAD;
+        let revision = self.meta.revision + REVISION_BUMP;
         for (key, value) in changes {
             let before = rows.get(&key);
             let row = Row {
@@ -233,7 +234,7 @@ impl Survivor {
             };
             rows.insert(key, row);
         }
-        let mut digest = Digest::default();
+        let mut digest = StateDigest::default();
         for (key, row) in &rows {
             digest.add(key, row);
         }
@@ -241,10 +242,10 @@ impl Survivor {
             revision,
             keys: u64::try_from(rows.len()).unwrap_or(u64::MAX),
             digest: digest.to_bytes(),
-            ..alone(&self.meta, name, advertise)
+            ..single_member_meta(&self.meta, name, advertise)
         };
-        write_snapshot_file(&self.directory.recovered(), &meta, rows.into_iter().map(Ok))?;
-        if let Source::Member { log, .. } = &self.source {
+        write_snapshot_file(&self.directory.recovery_file(), &meta, rows.into_iter().map(Ok))?;
+        if let RecoverySource::Member { log, .. } = &self.source {
             log.close();
         }
         let Self {
@@ -260,7 +261,7 @@ impl Survivor {
 
 /// The metadata of a state with one new member in a new cluster. Its log position uses the term and id of the first
 /// future leader, so that later entries do not look older.
-fn alone(before: &proto::StateMeta, name: &str, advertise: &str) -> proto::StateMeta {
+fn single_member_meta(before: &proto::StateMeta, name: &str, advertise: &str) -> proto::StateMeta {
     let id = before.next_member_id.max(1);
     let index = before.applied.map_or(0, |at| at.index);
     let at = Some(proto::LogId {
@@ -291,15 +292,15 @@ fn alone(before: &proto::StateMeta, name: &str, advertise: &str) -> proto::State
 }
 
 /// Opens the store and applies every entry of the log.
-async fn replay(directory: &Directory, limits: Limits) -> Result<(LogStore, State), RecoverError> {
+async fn replay(directory: &DataDirectory, limits: KvLimits) -> Result<(LogStore, AppliedState), RecoverError> {
     let failed = |error: &dyn std::fmt::Display| RecoverError::Replay {
         reason: error.to_string(),
     };
     let mut log = LogStore::open(LogOptions::new(directory.log(), directory.watermark()))?;
-    let held = log.get_log_state().await.map_err(|error| failed(&error))?;
+    let log_state = log.get_log_state().await.map_err(|error| failed(&error))?;
     let extent = state::LogExtent {
-        purged: held.last_purged_log_id,
-        last: held.last_log_id,
+        purged: log_state.last_purged_log_id,
+        last: log_state.last_log_id,
     };
     let options = StateOptions {
         directory: directory.root().to_owned(),
@@ -307,11 +308,11 @@ async fn replay(directory: &Directory, limits: Limits) -> Result<(LogStore, Stat
         flush: state::FlushLimits::default(),
     };
     let metrics = Arc::new(Metrics::default());
-    let state::Opened { mut machine, state, .. } = state::open(&options, extent, Arc::clone(&metrics.state))?;
-    let end = held.last_log_id.map_or(0, |last| last.index + 1);
+    let state::OpenedState { mut machine, state, .. } = state::open(&options, extent, Arc::clone(&metrics.state))?;
+    let end = log_state.last_log_id.map_or(0, |last| last.index + 1);
     let mut next = state.boundary().applied.map_or(0, |at| at.index + 1);
     while next < end {
-        let upto = end.min(next + REPLAYED_AT_ONCE);
+        let upto = end.min(next + REPLAY_BATCH_SIZE);
         let entries = log
             .try_get_log_entries(next..upto)
             .await
@@ -325,25 +326,25 @@ async fn replay(directory: &Directory, limits: Limits) -> Result<(LogStore, Stat
     Ok((log, state))
 }
 
-async fn answers(address: &str, options: &transport::ConnectOptions, cluster_id: &str) -> bool {
+async fn is_reachable(address: &str, options: &transport::ConnectOptions, cluster_id: &str) -> bool {
     let Ok(channel) = transport::connect(address, options) else {
         return false;
     };
     let mut client = ClusterClient::new(channel);
-    let status = tokio::time::timeout(ANSWERS_WITHIN, client.status(proto::StatusRequest {})).await;
+    let status = tokio::time::timeout(PROBE_TIMEOUT, client.status(proto::StatusRequest {})).await;
     // A member that is still opening its store reports no cluster id, but it is running.
     matches!(status, Ok(Ok(status)) if ["", cluster_id].contains(&status.get_ref().cluster_id.as_str()))
 }
 
 /// Replaces the old cluster by the new one. The old cluster cannot be resumed after this point.
-fn finish(directory: &Directory) -> Result<String, RecoverError> {
-    let recovered = directory.recovered();
+fn finish(directory: &DataDirectory) -> Result<String, RecoverError> {
+    let recovered = directory.recovery_file();
     let file = SnapshotFile::open_checked(&recovered)?;
     let membership = file.membership().map_err(|error| RecoverError::Members {
         reason: error.to_string(),
     })?;
     let own = membership.membership().voter_ids().next();
-    let identity = Identity {
+    let identity = MemberIdentity {
         cluster_id: file.meta.cluster_id.clone(),
         member_id: own.ok_or_else(|| RecoverError::Members {
             reason: "no voters".to_owned(),
@@ -366,7 +367,7 @@ fn finish(directory: &Directory) -> Result<String, RecoverError> {
     let _ = std::fs::remove_file(directory.peers());
     let snapshots = directory.root().join("snapshots");
     std::fs::create_dir_all(&snapshots).map_err(io)?;
-    std::fs::rename(&recovered, SnapshotStore::path_of(&snapshots, &file.meta)).map_err(io)?;
+    std::fs::rename(&recovered, SnapshotStore::snapshot_path(&snapshots, &file.meta)).map_err(io)?;
     files::sync_directory(&snapshots).map_err(io)?;
     files::sync_directory(directory.root()).map_err(io)?;
     Ok(identity.cluster_id)

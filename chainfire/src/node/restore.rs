@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use super::directory::{Directory, DirectoryError};
-use super::identity::{self, Identity, IdentityError};
+use super::directory::{DataDirectory, DirectoryError};
+use super::identity::{self, IdentityError, MemberIdentity};
 use crate::proto;
 use crate::state::SnapshotStore;
 
 /// The snapshot file to write the backup's rows to, and its metadata: that of a cluster with one member.
 #[derive(Debug)]
-pub struct Restored {
+pub struct PreparedRestore {
     pub snapshot: PathBuf,
     pub meta: proto::StateMeta,
 }
@@ -20,9 +20,9 @@ pub fn restore_directory(
     name: &str,
     advertise: &str,
     backup: &proto::StateMeta,
-) -> Result<Restored, DirectoryError> {
+) -> Result<PreparedRestore, DirectoryError> {
     const ID: u64 = 1;
-    let (directory, _lock) = Directory::take(root)?;
+    let (directory, _lock) = DataDirectory::acquire(root)?;
     let cluster_id = uuid::Uuid::new_v4().to_string();
     let me = proto::Peer {
         id: ID,
@@ -49,7 +49,7 @@ pub fn restore_directory(
         progress: Vec::new(),
         ..backup.clone()
     };
-    let identity = Identity {
+    let identity = MemberIdentity {
         cluster_id,
         member_id: ID,
         wants_vote: false,
@@ -65,8 +65,8 @@ pub fn restore_directory(
         path: snapshots.clone(),
         source,
     })?;
-    Ok(Restored {
-        snapshot: SnapshotStore::path_of(&snapshots, &meta),
+    Ok(PreparedRestore {
+        snapshot: SnapshotStore::snapshot_path(&snapshots, &meta),
         meta,
     })
 }

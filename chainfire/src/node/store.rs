@@ -6,19 +6,19 @@ use async_trait::async_trait;
 
 use super::{Member, Node};
 use crate::kv::{
-    Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Revision, Txn, TxnAnswer, WatchStream,
+    Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Revision, Txn, TxnResult, WatchStream,
 };
 use crate::proto::command::Command;
-use crate::state::Answer;
+use crate::state::CommandResult;
 use crate::wire;
 
 /// A replicated [`Kv`]. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Store {
+pub struct RaftKv {
     node: Node,
 }
 
-impl Store {
+impl RaftKv {
     pub(super) fn new(node: Node) -> Self {
         Self { node }
     }
@@ -30,8 +30,8 @@ impl Store {
 }
 
 #[async_trait]
-impl Kv for Store {
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
+impl Kv for RaftKv {
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
         self.node.options().limits.check_key(&key)?;
         let member = self.node.member()?;
         if consistency == Consistency::Linearizable {
@@ -40,7 +40,7 @@ impl Kv for Store {
         member.state().get(&key)
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         self.node.options().limits.check_range(&query)?;
         let member = self.node.member()?;
         if query.consistency == Consistency::Linearizable {
@@ -57,12 +57,12 @@ impl Kv for Store {
             })
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         self.node.options().limits.check_txn(&txn)?;
         let member = self.node.member()?;
         let command = Command::Txn(wire::txn_to_command(txn));
         match member.proposals().submit_one(command).await? {
-            Answer::Txn(answer) => Ok(answer),
+            CommandResult::Txn(answer) => Ok(answer),
             other => Err(KvError::Internal {
                 reason: format!("unexpected response to a transaction: {other:?}"),
             }),

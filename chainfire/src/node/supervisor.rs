@@ -9,25 +9,25 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::directory::{Directory, DirectoryError};
-use super::identity::{self, Identity, IdentityError, KnownPeers};
-use super::member::{Ending, Member};
-use super::{Inner, Node, NodeOptions, Phase, Start, join};
-use crate::disk::DiskRoom;
+use super::directory::{DataDirectory, DirectoryError};
+use super::identity::{self, IdentityError, KnownPeers, MemberIdentity};
+use super::member::{Member, MemberFailure};
+use super::{Inner, Node, NodeOptions, NodePhase, StartMode, join};
+use crate::disk::DiskMonitor;
 use crate::kv::KvError;
 use crate::log::OpenError;
 use crate::metrics::Metrics;
-use crate::raft::timing::Timing;
+use crate::raft::timing::RaftTiming;
 use crate::state::StateError;
 
 /// The pause before the next attempt to open a member.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
-const PACE_FILE: &str = "pace.json";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const TIMING_SCALE_FILE: &str = "pace.json";
 /// The time between two members that reopen with another pace.
-const REOPEN_EVERY: Duration = Duration::from_secs(3);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a member asks for a new id after others reported that it was set back, before it reopens its store. A
 /// majority that is available elects a leader much sooner.
-const SET_BACK_FOR: Duration = Duration::from_secs(5);
+const ROLLBACK_REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node cannot be started.
 #[derive(Debug, thiserror::Error)]
@@ -48,14 +48,14 @@ pub enum StartError {
     )]
     NoIdentity { directory: String },
     #[error("recovery of this directory is incomplete ({path}): run the recovery again")]
-    RecoveryBegun { path: std::path::PathBuf },
+    RecoveryIncomplete { path: std::path::PathBuf },
     #[error("cannot join: {reason}")]
     Join { reason: String },
     #[error(
         "the store in {directory} cannot be trusted ({reason}), and there is no known member to \
          reseed it from: recover the cluster from a backup"
     )]
-    DamagedAndAlone { directory: String, reason: String },
+    NoReseedSource { directory: String, reason: String },
 }
 
 impl StartError {
@@ -65,50 +65,52 @@ impl StartError {
         }
     }
 
-    fn remedy(&self) -> Remedy {
+    fn repair_action(&self) -> RepairAction {
         match self {
-            StartError::Log(OpenError::DiskFull { .. }) => Remedy::WaitForRoom,
-            StartError::State(error) if error.is_disk_full() => Remedy::WaitForRoom,
+            StartError::Log(OpenError::DiskFull { .. }) => RepairAction::WaitForSpace,
+            StartError::State(error) if error.is_disk_full() => RepairAction::WaitForSpace,
             StartError::Log(OpenError::Corrupt { .. } | OpenError::RolledBack { .. })
             | StartError::State(_)
-            | StartError::Identity(IdentityError::Damaged { .. }) => Remedy::SeedAnew,
+            | StartError::Identity(IdentityError::Damaged { .. }) => RepairAction::Reseed,
             // A member that has just ended may still hold the lock.
-            StartError::Log(OpenError::Locked { .. } | OpenError::Io { .. }) | StartError::Raft { .. } => Remedy::Retry,
+            StartError::Log(OpenError::Locked { .. } | OpenError::Io { .. }) | StartError::Raft { .. } => {
+                RepairAction::Retry
+            }
             StartError::Identity(IdentityError::Io { source, .. })
             | StartError::Directory(DirectoryError::Io { source, .. })
                 if source.kind() == io::ErrorKind::StorageFull =>
             {
-                Remedy::WaitForRoom
+                RepairAction::WaitForSpace
             }
-            _ => Remedy::Refuse,
+            _ => RepairAction::Abort,
         }
     }
 }
 
 /// How to handle a member that does not open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Remedy {
-    WaitForRoom,
-    SeedAnew,
+enum RepairAction {
+    WaitForSpace,
+    Reseed,
     Retry,
-    Refuse,
+    Abort,
 }
 
 /// Why a store must not be used any longer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Store {
+enum ReseedCause {
     Damaged,
     /// The store is intact, but other members report that it once held more.
-    SetBack,
+    RolledBack,
 }
 
 struct Supervisor {
-    directory: Directory,
+    directory: DataDirectory,
     options: NodeOptions,
     metrics: Arc<Metrics>,
-    disk: Arc<DiskRoom>,
-    phase: watch::Sender<Phase>,
-    pace: watch::Sender<u32>,
+    disk: Arc<DiskMonitor>,
+    phase: watch::Sender<NodePhase>,
+    timing_scale: watch::Sender<u32>,
     stop: CancellationToken,
 }
 
@@ -117,24 +119,26 @@ pub async fn start(
     metrics: Arc<Metrics>,
     runtime: tokio::runtime::Handle,
 ) -> Result<Node, StartError> {
-    let (directory, lock) = Directory::take(&options.directory)?;
-    if directory.recovered().exists() {
-        return Err(StartError::RecoveryBegun {
-            path: directory.recovered(),
+    let (directory, lock) = DataDirectory::acquire(&options.directory)?;
+    if directory.recovery_file().exists() {
+        return Err(StartError::RecoveryIncomplete {
+            path: directory.recovery_file(),
         });
     }
-    let (phase, _) = watch::channel(Phase::Down {
+    let (phase, _) = watch::channel(NodePhase::Down {
         problem: KvError::Unavailable {
             reason: "starting up".to_owned(),
         },
     });
     let stop = CancellationToken::new();
     // Kept in a file, because a slow cluster may elect no leader at the default pace.
-    let kept = identity::read::<u32>(&directory.root().join(PACE_FILE)).ok().flatten();
-    let pace = watch::Sender::new(kept.unwrap_or(1).max(1));
+    let kept = identity::read::<u32>(&directory.root().join(TIMING_SCALE_FILE))
+        .ok()
+        .flatten();
+    let timing_scale = watch::Sender::new(kept.unwrap_or(1).max(1));
     let supervisor = Supervisor {
-        pace: pace.clone(),
-        disk: Arc::new(DiskRoom::new(&options.directory, options.disk_reserve_bytes)),
+        timing_scale: timing_scale.clone(),
+        disk: Arc::new(DiskMonitor::new(&options.directory, options.disk_reserve_bytes)),
         directory,
         options: options.clone(),
         metrics: Arc::clone(&metrics),
@@ -160,7 +164,7 @@ pub async fn start(
             metrics,
             replication: runtime,
             phase,
-            pace,
+            timing_scale,
             stop,
             supervisor: Mutex::new(Some(task)),
             lock: Mutex::new(Some(lock)),
@@ -189,7 +193,7 @@ impl Supervisor {
                         problem
                     }
                     Err(error) => {
-                        self.down(KvError::Unavailable {
+                        self.mark_down(KvError::Unavailable {
                             reason: error.to_string(),
                         });
                         report(Err(error));
@@ -199,11 +203,11 @@ impl Supervisor {
             };
             if let Some(problem) = problem {
                 tracing::warn!(%problem, "this member is unavailable");
-                self.down(problem);
-                self.pause(RETRY_EVERY).await;
+                self.mark_down(problem);
+                self.pause(RETRY_INTERVAL).await;
             }
         }
-        self.phase.send_replace(Phase::Stopped);
+        self.phase.send_replace(NodePhase::Stopped);
     }
 
     async fn open(&self) -> Result<Arc<Member>, StartError> {
@@ -223,14 +227,14 @@ impl Supervisor {
         Ok(Arc::new(member))
     }
 
-    fn timing(&self) -> Timing {
-        self.options.timing.at_pace(*self.pace.borrow())
+    fn timing(&self) -> RaftTiming {
+        self.options.timing.scaled(*self.timing_scale.borrow())
     }
 
     /// Returns when the member has to reopen with another pace, which openraft reads only at its start. The leader is the
     /// last to do so.
-    async fn until_pace_changes(&self, member: &Member) {
-        let mut pace = self.pace.subscribe();
+    async fn wait_for_timing_change(&self, member: &Member) {
+        let mut pace = self.timing_scale.subscribe();
         loop {
             while *member.timing() == self.timing() {
                 // This supervisor holds a sender.
@@ -239,49 +243,49 @@ impl Supervisor {
             let membership = member.membership();
             let before = membership
                 .nodes()
-                .filter(|(id, _)| member.leads() || **id < member.id());
-            tokio::time::sleep(REOPEN_EVERY * (1 + before.count() as u32)).await;
+                .filter(|(id, _)| member.is_leader() || **id < member.id());
+            tokio::time::sleep(REOPEN_INTERVAL * (1 + before.count() as u32)).await;
             if *member.timing() != self.timing() {
                 break;
             }
         }
         let pace = *pace.borrow();
         tracing::info!(pace, "restarting this member with new timings");
-        if let Err(error) = identity::write(&self.directory.root().join(PACE_FILE), &pace) {
+        if let Err(error) = identity::write(&self.directory.root().join(TIMING_SCALE_FILE), &pace) {
             tracing::warn!(%error, "failed to save the timings; the next start uses the previous ones");
         }
-        self.down(KvError::Unavailable {
+        self.mark_down(KvError::Unavailable {
             reason: "restarting with new timings".to_owned(),
         });
     }
 
     /// Reads the identity from the directory, or obtains a new one in the way that the start option requests.
-    async fn identity(&self) -> Result<Identity, StartError> {
-        if let Some(identity) = identity::read::<Identity>(&self.directory.identity())? {
+    async fn identity(&self) -> Result<MemberIdentity, StartError> {
+        if let Some(identity) = identity::read::<MemberIdentity>(&self.directory.identity())? {
             return Ok(identity);
         }
         let identity = match &self.options.start {
-            Start::Resume => {
+            StartMode::Resume => {
                 return Err(StartError::NoIdentity {
                     directory: self.directory.root().display().to_string(),
                 });
             }
-            Start::Found => Identity {
+            StartMode::Bootstrap => MemberIdentity {
                 cluster_id: uuid::Uuid::new_v4().to_string(),
                 member_id: 1,
                 wants_vote: false,
                 replaces: None,
                 founded: true,
             },
-            Start::Join { via, as_learner } => {
-                let ask = join::Ask {
+            StartMode::Join { via, as_learner } => {
+                let params = join::JoinParams {
                     name: &self.options.name,
                     advertise: &self.options.advertise,
                     lost_store: false,
                     cluster_id: "",
                     tls: self.options.tls.as_ref(),
                 };
-                let mut identity = join::ask_for_place(via, &ask, join::JOIN_DEADLINE).await?;
+                let mut identity = join::request_member_id(via, &params, join::JOIN_TIMEOUT).await?;
                 identity.wants_vote = !as_learner;
                 identity
             }
@@ -292,52 +296,52 @@ impl Supervisor {
 
     /// Runs a member until it ends. Returns the reason, or `None` after a requested stop, a re-seed or a change of pace.
     async fn serve(&self, member: Arc<Member>) -> Option<KvError> {
-        let settling = tokio::spawn(join::settle(
+        let join_task = tokio::spawn(join::finish_join(
             Arc::clone(&member),
             self.options.clone(),
             self.directory.identity(),
         ));
-        self.phase.send_replace(Phase::Serving(Arc::clone(&member)));
+        self.phase.send_replace(NodePhase::Serving(Arc::clone(&member)));
         let ending = tokio::select! {
             () = self.stop.cancelled() => None,
-            () = self.until_pace_changes(&member) => None,
-            ending = member.ended() => Some(ending),
+            () = self.wait_for_timing_change(&member) => None,
+            ending = member.wait_for_exit() => Some(ending),
         };
-        settling.abort();
+        join_task.abort();
         if let Some(ending) = &ending {
             tracing::error!(?ending, "this member has stopped");
-            self.down(problem_of(ending));
+            self.mark_down(to_kv_error(ending));
         }
         member.close().await;
         let ending = ending?;
         match &ending {
-            Ending::DiskFull(_) => self.wait_for_room().await,
-            Ending::SetBack(reason) => match self.seed_anew(reason, Store::SetBack).await {
+            MemberFailure::DiskFull(_) => self.wait_for_space().await,
+            MemberFailure::RolledBack(reason) => match self.reseed(reason, ReseedCause::RolledBack).await {
                 Ok(()) => return None,
                 Err(error) => tracing::error!(%error, "failed to reseed this member"),
             },
-            Ending::Damaged(_) | Ending::Failed(_) => {}
+            MemberFailure::Damaged(_) | MemberFailure::Failed(_) => {}
         }
-        Some(problem_of(&ending))
+        Some(to_kv_error(&ending))
     }
 
     /// Handles a member that does not open. Returns the problem to report to clients in the meantime.
     async fn heal(&self, error: StartError) -> Result<Option<KvError>, StartError> {
-        match error.remedy() {
-            Remedy::Refuse => Err(error),
-            Remedy::Retry => Ok(Some(KvError::Unavailable {
+        match error.repair_action() {
+            RepairAction::Abort => Err(error),
+            RepairAction::Retry => Ok(Some(KvError::Unavailable {
                 reason: error.to_string(),
             })),
-            Remedy::WaitForRoom => {
-                self.down(KvError::DiskFull {
+            RepairAction::WaitForSpace => {
+                self.mark_down(KvError::DiskFull {
                     reason: error.to_string(),
                 });
-                self.wait_for_room().await;
+                self.wait_for_space().await;
                 Ok(None)
             }
-            Remedy::SeedAnew => {
+            RepairAction::Reseed => {
                 tracing::warn!(%error, "the store cannot be trusted");
-                self.seed_anew(&error.to_string(), Store::Damaged).await?;
+                self.reseed(&error.to_string(), ReseedCause::Damaged).await?;
                 Ok(None)
             }
         }
@@ -346,46 +350,48 @@ impl Supervisor {
     /// Sets the store aside and joins under a new id. If the store is only reported to be set back and no majority
     /// grants a new id, the member reopens it: if the report is true, the others repeat it before this member promises
     /// anything.
-    async fn seed_anew(&self, reason: &str, store: Store) -> Result<(), StartError> {
+    async fn reseed(&self, reason: &str, cause: ReseedCause) -> Result<(), StartError> {
         let known = identity::read::<KnownPeers>(&self.directory.peers())
             .ok()
             .flatten()
             .unwrap_or_default();
         let mut via = known.addresses;
-        if let Start::Join { via: given, .. } = &self.options.start {
+        if let StartMode::Join { via: given, .. } = &self.options.start {
             via.extend(given.iter().cloned());
         }
         if via.is_empty() {
-            return Err(StartError::DamagedAndAlone {
+            return Err(StartError::NoReseedSource {
                 directory: self.directory.root().display().to_string(),
                 reason: reason.to_owned(),
             });
         }
-        let old = identity::read::<Identity>(&self.directory.identity()).ok().flatten();
-        self.down(KvError::Unavailable {
+        let old = identity::read::<MemberIdentity>(&self.directory.identity())
+            .ok()
+            .flatten();
+        self.mark_down(KvError::Unavailable {
             reason: format!(
                 "its store cannot be trusted ({reason}); the member will be reseeded with a new \
                  ID once a majority of members is reachable. If quorum is permanently lost, \
                  recover one member as a new cluster"
             ),
         });
-        let ask = join::Ask {
+        let params = join::JoinParams {
             name: &self.options.name,
             advertise: &self.options.advertise,
             lost_store: true,
             cluster_id: old.as_ref().map_or("", |identity| identity.cluster_id.as_str()),
             tls: self.options.tls.as_ref(),
         };
-        let within = match store {
-            Store::Damaged => join::JOIN_DEADLINE,
-            Store::SetBack => SET_BACK_FOR,
+        let timeout = match cause {
+            ReseedCause::Damaged => join::JOIN_TIMEOUT,
+            ReseedCause::RolledBack => ROLLBACK_REJOIN_TIMEOUT,
         };
         loop {
-            let asked = tokio::select! {
+            let result = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()),
-                asked = join::ask_for_place(&via, &ask, within) => asked,
+                result = join::request_member_id(&via, &params, timeout) => result,
             };
-            match asked {
+            match result {
                 Ok(identity) => {
                     // Move the store first: after a crash between the two steps, the member asks for a new id again.
                     let aside = self.directory.quarantine()?;
@@ -395,8 +401,8 @@ impl Supervisor {
                 }
                 Err(error) => tracing::warn!(%error, "failed to rejoin the cluster"),
             }
-            self.pause(RETRY_EVERY).await;
-            if store == Store::SetBack {
+            self.pause(RETRY_INTERVAL).await;
+            if cause == ReseedCause::RolledBack {
                 tracing::warn!("no quorum to rejoin the cluster: reopening the existing store");
                 return Ok(());
             }
@@ -404,24 +410,24 @@ impl Supervisor {
     }
 
     /// Waits until the disk has room, after a write failed for lack of it.
-    async fn wait_for_room(&self) {
-        self.disk.note_failed_write();
+    async fn wait_for_space(&self) {
+        self.disk.record_failed_write();
         while !self.stop.is_cancelled() {
             let disk = Arc::clone(&self.disk);
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 // The runtime has already reported a panic of this task.
-                _ = tokio::task::spawn_blocking(move || disk.look()) => {}
+                _ = tokio::task::spawn_blocking(move || disk.poll()) => {}
             }
-            if self.disk.has_room_again() {
+            if self.disk.has_space_again() {
                 return;
             }
-            self.pause(crate::disk::LOOK_EVERY).await;
+            self.pause(crate::disk::POLL_INTERVAL).await;
         }
     }
 
-    fn down(&self, problem: KvError) {
-        self.phase.send_replace(Phase::Down { problem });
+    fn mark_down(&self, problem: KvError) {
+        self.phase.send_replace(NodePhase::Down { problem });
     }
 
     async fn pause(&self, span: Duration) {
@@ -432,10 +438,10 @@ impl Supervisor {
     }
 }
 
-fn problem_of(ending: &Ending) -> KvError {
+fn to_kv_error(ending: &MemberFailure) -> KvError {
     match ending {
-        Ending::DiskFull(reason) => KvError::DiskFull { reason: reason.clone() },
-        Ending::Damaged(reason) | Ending::SetBack(reason) | Ending::Failed(reason) => {
+        MemberFailure::DiskFull(reason) => KvError::DiskFull { reason: reason.clone() },
+        MemberFailure::Damaged(reason) | MemberFailure::RolledBack(reason) | MemberFailure::Failed(reason) => {
             KvError::Unavailable { reason: reason.clone() }
         }
     }

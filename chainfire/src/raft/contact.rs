@@ -7,35 +7,35 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// A member whose pulse has stopped for this long should not lead.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The last contact with a leader and the last promise, on this machine's monotonic clock.
 #[derive(Debug)]
 pub struct LeaderContact {
     last: Mutex<Instant>,
-    promised_until: Mutex<Option<Instant>>,
+    holdoff_until: Mutex<Option<Instant>>,
     /// Votes for others that are still being written to the disk.
     voting: AtomicUsize,
     /// Candidacies of this member whose outcome is not known yet.
-    standing: AtomicUsize,
+    campaigning: AtomicUsize,
     /// Whether this member, as the leader, is silent so that another member can be elected.
-    giving_way: AtomicUsize,
+    stepping_down: AtomicUsize,
     /// When the program that acts on this member's leadership last showed that it runs. `None`: there is no such program.
-    pulse: Mutex<Option<Instant>>,
+    controller_tick: Mutex<Option<Instant>>,
 }
 
 /// Increments a counter until it is dropped.
 #[derive(Debug)]
-pub struct UnderWay<'a>(&'a AtomicUsize);
+pub struct CounterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> UnderWay<'a> {
+impl<'a> CounterGuard<'a> {
     fn begin(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(count)
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for CounterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -46,39 +46,41 @@ impl Default for LeaderContact {
     fn default() -> Self {
         Self {
             last: Mutex::new(Instant::now()),
-            promised_until: Mutex::new(None),
+            holdoff_until: Mutex::new(None),
             voting: AtomicUsize::new(0),
-            standing: AtomicUsize::new(0),
-            giving_way: AtomicUsize::new(0),
-            pulse: Mutex::new(None),
+            campaigning: AtomicUsize::new(0),
+            stepping_down: AtomicUsize::new(0),
+            controller_tick: Mutex::new(None),
         }
     }
 }
 
 impl LeaderContact {
     /// Records a message from a leader, or a vote for a candidate that may become one.
-    pub fn heard(&self) {
+    pub fn record_contact(&self) {
         *self.last.lock() = Instant::now();
     }
 
     /// Records that the program which acts on this member's leadership runs. After the first call it has to call every
     /// second, or this member leaves the lead to another.
-    pub fn pulse(&self) {
-        *self.pulse.lock() = Some(Instant::now());
+    pub fn controller_tick(&self) {
+        *self.controller_tick.lock() = Some(Instant::now());
     }
 
     pub fn is_stalled(&self) -> bool {
-        self.pulse.lock().is_some_and(|last| last.elapsed() > STALLED_AFTER)
+        self.controller_tick
+            .lock()
+            .is_some_and(|last| last.elapsed() > STALL_TIMEOUT)
     }
 
     /// Records a promise to vote for a candidate. During this time, this member does not stand against it.
-    pub fn promised(&self, span: Duration) {
-        *self.promised_until.lock() = Some(Instant::now() + span);
+    pub fn record_pre_vote(&self, span: Duration) {
+        *self.holdoff_until.lock() = Some(Instant::now() + span);
     }
 
     /// Records that a vote for another member is being written to the disk. Until then, this member does not stand.
-    pub fn begin_voting(&self) -> UnderWay<'_> {
-        UnderWay::begin(&self.voting)
+    pub fn begin_voting(&self) -> CounterGuard<'_> {
+        CounterGuard::begin(&self.voting)
     }
 
     pub fn is_voting(&self) -> bool {
@@ -86,27 +88,27 @@ impl LeaderContact {
     }
 
     /// Records that this member stands for election. Until the outcome is known, it grants no pre-votes.
-    pub fn begin_standing(&self) -> UnderWay<'_> {
-        UnderWay::begin(&self.standing)
+    pub fn begin_campaign(&self) -> CounterGuard<'_> {
+        CounterGuard::begin(&self.campaigning)
     }
 
-    pub fn is_standing(&self) -> bool {
-        self.standing.load(Ordering::Acquire) > 0
+    pub fn is_campaigning(&self) -> bool {
+        self.campaigning.load(Ordering::Acquire) > 0
     }
 
     /// Stops messages from this leader, because any message would prevent the others from electing a new one.
-    pub fn begin_giving_way(&self) -> UnderWay<'_> {
-        UnderWay::begin(&self.giving_way)
+    pub fn begin_step_down(&self) -> CounterGuard<'_> {
+        CounterGuard::begin(&self.stepping_down)
     }
 
-    pub fn is_giving_way(&self) -> bool {
-        self.giving_way.load(Ordering::Acquire) > 0
+    pub fn is_stepping_down(&self) -> bool {
+        self.stepping_down.load(Ordering::Acquire) > 0
     }
 
     /// The time left until the promise ends.
-    pub fn promise_left(&self) -> Option<Duration> {
+    pub fn holdoff_remaining(&self) -> Option<Duration> {
         let left = self
-            .promised_until
+            .holdoff_until
             .lock()
             .as_ref()?
             .checked_duration_since(Instant::now())?;
@@ -114,7 +116,7 @@ impl LeaderContact {
     }
 
     /// The time since the last message from a leader.
-    pub fn silence(&self) -> Duration {
+    pub fn since_last_contact(&self) -> Duration {
         self.last.lock().elapsed()
     }
 }

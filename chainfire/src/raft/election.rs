@@ -31,99 +31,99 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::contact::LeaderContact;
-use super::network::Peers;
-use super::timing::{TAKE_UP_WITHIN, Timing};
-use crate::disk::DiskRoom;
+use super::network::PeerPool;
+use super::timing::{RaftTiming, TERM_SYNC_TIMEOUT};
+use crate::disk::DiskMonitor;
 use crate::log::LogStore;
 use crate::metrics::RaftMetrics;
 use crate::proto;
 use crate::types::{LogId, MemberId, Membership, Raft};
 
 /// How often a leader checks its quorum, and how often other members check whether they may stand.
-const WATCH_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The task that stands for election.
-pub struct Elections {
+pub struct ElectionDriver {
     pub id: MemberId,
     pub raft: Raft,
     pub log: LogStore,
-    pub peers: Arc<Peers>,
+    pub peers: Arc<PeerPool>,
     pub contact: Arc<LeaderContact>,
-    pub disk: Arc<DiskRoom>,
-    pub timing: Timing,
+    pub disk: Arc<DiskMonitor>,
+    pub timing: RaftTiming,
     pub metrics: Arc<RaftMetrics>,
 }
 
 /// The state of this member on which it bases its decision.
-struct Standing {
+struct ElectionState {
     state: ServerState,
     membership: Membership,
     term: u64,
     /// A leader is known, but it may be gone.
-    is_led: bool,
-    quorum_silent_for: Option<Duration>,
+    has_leader: bool,
+    since_quorum_ack: Option<Duration>,
 }
 
-impl Elections {
+impl ElectionDriver {
     pub async fn run(self, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.decide_forever() => {}
+            () = self.election_loop() => {}
         }
     }
 
-    async fn decide_forever(&self) {
+    async fn election_loop(&self) {
         let mut failures = 0;
-        let mut turn = self.turn(&self.standing().membership, failures);
+        let mut delay = self.campaign_delay(&self.election_state().membership, failures);
         loop {
-            let standing = self.standing();
-            if standing.state == ServerState::Leader {
+            let state = self.election_state();
+            if state.state == ServerState::Leader {
                 failures = 0;
-                self.contact.heard();
-                self.lead(&standing).await;
+                self.contact.record_contact();
+                self.check_leadership(&state).await;
                 continue;
             }
             self.raft.runtime_config().heartbeat(true);
-            if !is_voter(&standing.membership, self.id) {
-                tokio::time::sleep(WATCH_EVERY).await;
+            if !is_voter(&state.membership, self.id) {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let alone = standing.membership.voter_ids().count() == 1;
-            let wanted = self.timing.lease + turn + self.courtesy();
-            let silence = self.contact.silence();
-            if !alone && silence < wanted {
-                if standing.is_led {
+            let alone = state.membership.voter_ids().count() == 1;
+            let election_timeout = self.timing.lease + delay + self.unfit_delay();
+            let silence = self.contact.since_last_contact();
+            if !alone && silence < election_timeout {
+                if state.has_leader {
                     failures = 0;
                 }
-                tokio::time::sleep(wanted - silence).await;
+                tokio::time::sleep(election_timeout - silence).await;
                 continue;
             }
             if self.contact.is_voting() {
-                tokio::time::sleep(WATCH_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            if let Some(left) = self.contact.promise_left() {
+            if let Some(left) = self.contact.holdoff_remaining() {
                 tokio::time::sleep(left).await;
                 continue;
             }
-            turn = self.turn(&standing.membership, failures);
-            if alone || self.quorum_would_vote(&standing).await {
-                if self.stand(&standing, failures).await {
+            delay = self.campaign_delay(&state.membership, failures);
+            if alone || self.quorum_would_vote(&state).await {
+                if self.campaign(&state, failures).await {
                     failures = 0;
                 } else {
                     failures += 1;
-                    turn = self.turn(&standing.membership, failures);
-                    tokio::time::sleep(turn).await;
+                    delay = self.campaign_delay(&state.membership, failures);
+                    tokio::time::sleep(delay).await;
                 }
             } else {
                 self.metrics.pre_votes_lost.inc();
-                tokio::time::sleep(turn).await;
+                tokio::time::sleep(delay).await;
             }
         }
     }
 
     /// The head start for members that are fit to lead.
-    fn courtesy(&self) -> Duration {
+    fn unfit_delay(&self) -> Duration {
         match self.disk.check() {
             Ok(()) if !self.contact.is_stalled() => Duration::ZERO,
             _ => self.timing.lease * 2,
@@ -131,59 +131,59 @@ impl Elections {
     }
 
     /// The delay between the end of the lease and this member's candidacy: staggered by member, and randomized.
-    fn turn(&self, membership: &Membership, failures: u32) -> Duration {
-        let place = membership.voter_ids().filter(|id| *id < self.id).count();
-        let place = u32::try_from(place).unwrap_or(0);
-        let stagger = Timing::after_failures(self.timing.stagger, failures);
-        stagger * place + stagger.mul_f64(rand::rng().random_range(0.1..0.9))
+    fn campaign_delay(&self, membership: &Membership, failures: u32) -> Duration {
+        let rank = membership.voter_ids().filter(|id| *id < self.id).count();
+        let rank = u32::try_from(rank).unwrap_or(0);
+        let stagger = RaftTiming::backoff(self.timing.stagger, failures);
+        stagger * rank + stagger.mul_f64(rand::rng().random_range(0.1..0.9))
     }
 
-    fn standing(&self) -> Standing {
+    fn election_state(&self) -> ElectionState {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        Standing {
+        ElectionState {
             state: metrics.state,
             membership: metrics.membership_config.membership().clone(),
             term: metrics.current_term,
-            is_led: metrics.current_leader.is_some(),
-            quorum_silent_for: metrics.millis_since_quorum_ack.map(Duration::from_millis),
+            has_leader: metrics.current_leader.is_some(),
+            since_quorum_ack: metrics.millis_since_quorum_ack.map(Duration::from_millis),
         }
     }
 
     /// Stands for election and waits for the outcome. Returns whether a leader is known before the timeout.
-    async fn stand(&self, standing: &Standing, failures: u32) -> bool {
+    async fn campaign(&self, state: &ElectionState, failures: u32) -> bool {
         self.metrics.elections.inc();
-        let _standing = self.contact.begin_standing();
+        let _campaign = self.contact.begin_campaign();
         let began = Instant::now();
         if let Err(fatal) = self.raft.trigger().elect().await {
             tracing::error!(%fatal, "failed to start an election");
         }
-        let mut known = self.raft.metrics();
+        let mut metrics_rx = self.raft.metrics();
         // Until the new term is on this member's disk, the metrics still report the lost leader.
-        let taken_up = known.wait_for(|metrics| metrics.current_term > standing.term);
-        let taken_up = matches!(tokio::time::timeout(TAKE_UP_WITHIN, taken_up).await, Ok(Ok(_)));
+        let term_saved = metrics_rx.wait_for(|metrics| metrics.current_term > state.term);
+        let term_saved = matches!(tokio::time::timeout(TERM_SYNC_TIMEOUT, term_saved).await, Ok(Ok(_)));
         // The others must also sync their votes, and then this member must sync that it has won.
         let syncs = began.elapsed() * 2;
-        let patience = Timing::after_failures(self.timing.vote_deadline, failures) + syncs;
-        let decided = known.wait_for(|metrics| metrics.current_leader.is_some());
-        taken_up && matches!(tokio::time::timeout(patience, decided).await, Ok(Ok(_)))
+        let timeout = RaftTiming::backoff(self.timing.vote_timeout, failures) + syncs;
+        let decided = metrics_rx.wait_for(|metrics| metrics.current_leader.is_some());
+        term_saved && matches!(tokio::time::timeout(timeout, decided).await, Ok(Ok(_)))
     }
 
     /// Makes the leader step aside if no quorum responds, or if its disk is full or slow or its controller stands still,
     /// and another member could do better. Once the leader is silent, the others can elect a new one.
-    async fn lead(&self, standing: &Standing) {
-        let alone = standing.membership.voter_ids().count() == 1;
-        let is_heard = standing
-            .quorum_silent_for
+    async fn check_leadership(&self, state: &ElectionState) {
+        let alone = state.membership.voter_ids().count() == 1;
+        let quorum_responds = state
+            .since_quorum_ack
             .is_none_or(|silence| silence < self.timing.lease * 2);
         self.raft.runtime_config().heartbeat(true);
-        let is_well = self.disk.check().is_ok() && !self.disk.is_slow() && !self.contact.is_stalled();
-        if alone || (is_heard && is_well) {
-            tokio::time::sleep(WATCH_EVERY).await;
-        } else if !is_heard {
-            self.give_way("the leader cannot reach a quorum").await;
-        } else if self.another_has_room(standing).await {
-            self.give_way(
+        let is_healthy = self.disk.check().is_ok() && !self.disk.is_slow() && !self.contact.is_stalled();
+        if alone || (quorum_responds && is_healthy) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        } else if !quorum_responds {
+            self.step_down("the leader cannot reach a quorum").await;
+        } else if self.has_healthy_peer(state).await {
+            self.step_down(
                 "the leader's disk is full or slow, or its controller is stalled, and another \
                  member is healthy",
             )
@@ -193,14 +193,14 @@ impl Elections {
         }
     }
 
-    async fn give_way(&self, why: &str) {
+    async fn step_down(&self, why: &str) {
         tracing::warn!(why, "stepping down as leader");
-        self.metrics.stood_aside.inc();
+        self.metrics.step_downs.inc();
         self.raft.runtime_config().heartbeat(false);
-        let silent = self.contact.begin_giving_way();
+        let silent = self.contact.begin_step_down();
         // Give the others time to elect a leader, then try to reach them again.
-        let mut known = self.raft.metrics();
-        let deposed = known.wait_for(|metrics| metrics.state != ServerState::Leader);
+        let mut metrics_rx = self.raft.metrics();
+        let deposed = metrics_rx.wait_for(|metrics| metrics.state != ServerState::Leader);
         let _ = tokio::time::timeout(self.timing.lease * 3, deposed).await;
         drop(silent);
         self.raft.runtime_config().heartbeat(true);
@@ -209,9 +209,9 @@ impl Elections {
     }
 
     /// Whether another voter responds that has enough room on its disk for writes.
-    async fn another_has_room(&self, standing: &Standing) -> bool {
-        let mut asked = self.ask_voters(standing, None);
-        while let Some((_, answer)) = asked.next().await {
+    async fn has_healthy_peer(&self, state: &ElectionState) -> bool {
+        let mut replies = self.request_pre_votes(state, None);
+        while let Some((_, answer)) = replies.next().await {
             if answer.is_ok_and(|reply| !reply.lacks_room) {
                 return true;
             }
@@ -220,16 +220,16 @@ impl Elections {
     }
 
     /// Asks every other voter whether it would vote for this member, whose log ends at `last`.
-    fn ask_voters<'a>(&'a self, standing: &'a Standing, last: Option<LogId>) -> Asked<'a> {
+    fn request_pre_votes<'a>(&'a self, state: &'a ElectionState, last: Option<LogId>) -> PreVoteReplies<'a> {
         let request = proto::PreVoteRequest {
             candidate: self.id,
-            term: standing.term + 1,
+            term: state.term + 1,
             last: last.map(proto::LogId::from),
             ..proto::PreVoteRequest::default()
         };
-        let deadline = Instant::now() + self.timing.vote_deadline;
-        let others = standing.membership.voter_ids().filter(|id| *id != self.id);
-        let reachable = others.filter_map(|id| Some((id, standing.membership.get_node(&id)?)));
+        let deadline = Instant::now() + self.timing.vote_timeout;
+        let others = state.membership.voter_ids().filter(|id| *id != self.id);
+        let reachable = others.filter_map(|id| Some((id, state.membership.get_node(&id)?)));
         reachable
             .map(|(id, peer)| {
                 let request = request.clone();
@@ -239,17 +239,17 @@ impl Elections {
     }
 
     /// Pre-votes are not stored. A member that grants one does not stand against this member for a moment.
-    async fn quorum_would_vote(&self, standing: &Standing) -> bool {
+    async fn quorum_would_vote(&self, state: &ElectionState) -> bool {
         let Ok(LogState { last_log_id: last, .. }) = self.log.clone().get_log_state().await else {
             return false;
         };
-        let mut asked = self.ask_voters(standing, last);
+        let mut replies = self.request_pre_votes(state, last);
         let mut granted = vec![self.id];
         loop {
-            if has_quorum(&standing.membership, &granted) {
-                return self.contact.silence() >= self.timing.lease;
+            if has_quorum(&state.membership, &granted) {
+                return self.contact.since_last_contact() >= self.timing.lease;
             }
-            match asked.next().await {
+            match replies.next().await {
                 Some((id, Ok(reply))) if reply.granted => granted.push(id),
                 Some((id, Ok(reply))) => tracing::debug!(id, reason = %reply.reason, "pre-vote rejected"),
                 Some((id, Err(status))) => tracing::debug!(id, reason = %status.message(), "pre-vote request failed"),
@@ -259,7 +259,7 @@ impl Elections {
     }
 }
 
-type Asked<'a> = FuturesUnordered<BoxFuture<'a, (MemberId, Result<proto::PreVoteReply, Status>)>>;
+type PreVoteReplies<'a> = FuturesUnordered<BoxFuture<'a, (MemberId, Result<proto::PreVoteReply, Status>)>>;
 
 fn is_voter(membership: &Membership, id: MemberId) -> bool {
     membership.voter_ids().any(|voter| voter == id)
@@ -275,26 +275,29 @@ pub fn has_quorum(membership: &Membership, ids: &[MemberId]) -> bool {
 
 /// The facts that decide the response to a pre-vote request.
 #[derive(Debug)]
-pub struct PreVote {
-    pub leading: bool,
-    pub standing: bool,
-    pub silence: Duration,
+pub struct PreVoteCheck {
+    pub is_leader: bool,
+    pub is_candidate: bool,
+    pub since_last_contact: Duration,
     pub lease: Duration,
     pub my_last: Option<LogId>,
     pub candidate_last: Option<LogId>,
 }
 
-impl PreVote {
+impl PreVoteCheck {
     /// Whether this member would vote for the candidate, or the reason why not.
-    pub fn answer(&self) -> Result<(), String> {
-        if self.leading {
+    pub fn evaluate(&self) -> Result<(), String> {
+        if self.is_leader {
             return Err("this member is the leader".to_owned());
         }
-        if self.standing {
+        if self.is_candidate {
             return Err("this member is also a candidate".to_owned());
         }
-        if self.silence < self.lease {
-            return Err(format!("last leader contact was {} ms ago", self.silence.as_millis()));
+        if self.since_last_contact < self.lease {
+            return Err(format!(
+                "last leader contact was {} ms ago",
+                self.since_last_contact.as_millis()
+            ));
         }
         if self.candidate_last < self.my_last {
             return Err("the candidate's log is behind".to_owned());
@@ -335,11 +338,11 @@ mod tests {
         assert!(has_quorum(&joint, &[1, 3, 4]));
     }
 
-    fn question() -> PreVote {
-        PreVote {
-            leading: false,
-            standing: false,
-            silence: Duration::from_secs(2),
+    fn question() -> PreVoteCheck {
+        PreVoteCheck {
+            is_leader: false,
+            is_candidate: false,
+            since_last_contact: Duration::from_secs(2),
             lease: Duration::from_secs(1),
             my_last: None,
             candidate_last: None,
@@ -348,38 +351,38 @@ mod tests {
 
     #[test]
     fn nobody_is_voted_for_while_a_leader_is_heard() {
-        assert!(question().answer().is_ok());
-        let heard = PreVote {
-            silence: Duration::from_millis(999),
+        assert!(question().evaluate().is_ok());
+        let heard = PreVoteCheck {
+            since_last_contact: Duration::from_millis(999),
             ..question()
         };
-        assert!(heard.answer().is_err());
-        let leading = PreVote {
-            leading: true,
+        assert!(heard.evaluate().is_err());
+        let leading = PreVoteCheck {
+            is_leader: true,
             ..question()
         };
-        assert!(leading.answer().is_err());
-        let standing = PreVote {
-            standing: true,
+        assert!(leading.evaluate().is_err());
+        let state = PreVoteCheck {
+            is_candidate: true,
             ..question()
         };
-        assert!(standing.answer().is_err());
+        assert!(state.evaluate().is_err());
     }
 
     #[test]
     fn nobody_is_voted_for_whose_log_is_behind() {
         let at = |index| Some(LogId::new(openraft::CommittedLeaderId::new(1, 1), index));
-        let behind = PreVote {
+        let behind = PreVoteCheck {
             my_last: at(5),
             candidate_last: at(4),
             ..question()
         };
-        assert!(behind.answer().is_err());
-        let level = PreVote {
+        assert!(behind.evaluate().is_err());
+        let level = PreVoteCheck {
             my_last: at(5),
             candidate_last: at(5),
             ..question()
         };
-        assert!(level.answer().is_ok());
+        assert!(level.evaluate().is_ok());
     }
 }

@@ -3,9 +3,9 @@
 //! - [`proposer`]: combines many transactions into one log entry; a follower forwards them to the leader.
 //! - [`reads`]: many linearizable reads share one quorum round.
 //! - [`election`]: decides which member stands for election, and when. It stands only if a quorum would vote for it.
-//! - [`network`]: the calls to other members, [`parts`]: sends snapshots in parts, [`terms`]: rejects implausible terms
+//! - [`network`]: the calls to other members, [`snapshot_stream`]: sends snapshots in parts, [`terms`]: rejects implausible terms
 //!   of other members.
-//! - [`setback`]: detects a member whose disk was reverted to an older copy, before others rely on it.
+//! - [`rollback`]: detects a member whose disk was reverted to an older copy, before others rely on it.
 //!
 //! What must never happen: a client gets a response before its entry is committed and applied; a member acknowledges a
 //! vote or an entry before it is on the disk, or after it has lost earlier ones; a request that may have been carried
@@ -14,9 +14,9 @@
 pub mod contact;
 pub mod election;
 pub mod network;
-pub mod parts;
 pub mod proposer;
 pub mod reads;
-pub mod setback;
+pub mod rollback;
+pub mod snapshot_stream;
 pub mod terms;
 pub mod timing;

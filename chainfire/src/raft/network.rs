@@ -17,41 +17,41 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::contact::LeaderContact;
-use super::parts::parts;
+use super::snapshot_stream::snapshot_messages;
 use super::terms;
 use crate::log::SyncGate;
 use crate::proto::{self, raft_client::RaftClient};
-use crate::state::State;
+use crate::state::AppliedState;
 use crate::transport::{self, ConnectOptions};
 use crate::types::{LogId, MemberId, Peer, TypeConfig, Vote};
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// A connection younger than this is kept even if a call fails. It is longer than [`CONNECT_DEADLINE`]: calls with a shorter
+/// A connection younger than this is kept even if a call fails. It is longer than [`CONNECT_TIMEOUT`]: calls with a shorter
 /// deadline continue an attempt to connect that an earlier call began.
-const RECONNECT_EVERY: Duration = Duration::from_millis(600);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(600);
 /// How long a message waits for this member's disk sync before it is sent without the commit index.
-const COMMIT_SYNC_WAIT: Duration = Duration::from_millis(50);
-const CONNECT_DEADLINE: Duration = Duration::from_millis(500);
+const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(50);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 type AppendError = RPCError<MemberId, Peer, RaftError<MemberId>>;
 
 /// The connections to other members.
 #[derive(Debug)]
-pub struct Peers {
+pub struct PeerPool {
     cluster_id: String,
-    connections: Mutex<HashMap<String, Connection>>,
+    connections: Mutex<HashMap<String, PeerConnection>>,
     runtime: tokio::runtime::Handle,
     options: ConnectOptions,
 }
 
 #[derive(Debug)]
-struct Connection {
+struct PeerConnection {
     channel: Channel,
-    made: Instant,
+    created_at: Instant,
 }
 
-impl Peers {
+impl PeerPool {
     /// Creates the pool. Its connections run on `runtime`. `as_member`: the other members serve clients on the same port.
     pub fn new(
         cluster_id: String,
@@ -64,7 +64,7 @@ impl Peers {
             connections: Mutex::default(),
             runtime,
             options: ConnectOptions {
-                connect_timeout: CONNECT_DEADLINE,
+                connect_timeout: CONNECT_TIMEOUT,
                 tls,
                 as_member,
                 ..ConnectOptions::default()
@@ -85,9 +85,9 @@ impl Peers {
         let _inside = self.runtime.enter();
         let channel =
             transport::connect(address, &self.options).map_err(|error| Status::unavailable(error.to_string()))?;
-        let connection = Connection {
+        let connection = PeerConnection {
             channel: channel.clone(),
-            made: Instant::now(),
+            created_at: Instant::now(),
         };
         connections.insert(address.to_owned(), connection);
         Ok(channel)
@@ -101,29 +101,29 @@ impl Peers {
     }
 
     /// Checks the outcome of a call. After a connection failure, the next call opens a new connection.
-    fn judge<T>(&self, address: &str, outcome: Result<T, Status>) -> Result<T, Status> {
+    fn evict_on_error<T>(&self, address: &str, outcome: Result<T, Status>) -> Result<T, Status> {
         if let Err(status) = &outcome
             && matches!(
                 status.code(),
                 Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
             )
         {
-            self.suspect(address);
+            self.evict(address);
         }
         outcome
     }
 
-    fn suspect(&self, address: &str) {
+    fn evict(&self, address: &str) {
         let mut connections = self.connections.lock();
         if connections
             .get(address)
-            .is_some_and(|connection| connection.made.elapsed() > RECONNECT_EVERY)
+            .is_some_and(|connection| connection.created_at.elapsed() > RECONNECT_INTERVAL)
         {
             connections.remove(address);
         }
     }
 
-    async fn bounded<T>(
+    async fn call_with_deadline<T>(
         &self,
         address: &str,
         deadline: Instant,
@@ -133,7 +133,7 @@ impl Peers {
             Ok(outcome) => outcome.map(tonic::Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded(format!("{address} did not respond"))),
         };
-        self.judge(address, outcome)
+        self.evict_on_error(address, outcome)
     }
 
     pub async fn propose(
@@ -149,7 +149,8 @@ impl Peers {
             to,
             commands,
         };
-        self.bounded(address, deadline, client.propose(request)).await
+        self.call_with_deadline(address, deadline, client.propose(request))
+            .await
     }
 
     pub async fn read_index(&self, to: MemberId, address: &str, deadline: Instant) -> Result<u64, Status> {
@@ -158,7 +159,9 @@ impl Peers {
             cluster_id: self.cluster_id.clone(),
             to,
         };
-        let reply = self.bounded(address, deadline, client.read_index(request)).await?;
+        let reply = self
+            .call_with_deadline(address, deadline, client.read_index(request))
+            .await?;
         Ok(reply.index)
     }
 
@@ -172,19 +175,20 @@ impl Peers {
         let mut client = self.client(address)?;
         request.cluster_id.clone_from(&self.cluster_id);
         request.to = to;
-        self.bounded(address, deadline, client.pre_vote(request)).await
+        self.call_with_deadline(address, deadline, client.pre_vote(request))
+            .await
     }
 }
 
 /// Creates the clients with which openraft calls other members.
 #[derive(Debug, Clone)]
 pub struct Network {
-    pub peers: Arc<Peers>,
+    pub peers: Arc<PeerPool>,
     /// Delays commit notifications until this member has synced the entry.
     pub gate: SyncGate,
     pub contact: Arc<LeaderContact>,
     /// Provides the log positions that other members must have.
-    pub state: State,
+    pub state: AppliedState,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -205,34 +209,34 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// The client with which openraft calls one member.
 #[derive(Debug)]
 pub struct PeerNetwork {
-    peers: Arc<Peers>,
+    peers: Arc<PeerPool>,
     target: MemberId,
     address: String,
     gate: SyncGate,
     contact: Arc<LeaderContact>,
-    state: State,
+    state: AppliedState,
 }
 
 impl PeerNetwork {
-    fn must_have(&self) -> Option<proto::LogId> {
-        self.state.must_have(self.target).map(proto::LogId::from)
+    fn required_log_id(&self) -> Option<proto::LogId> {
+        self.state.recorded_sync_position(self.target).map(proto::LogId::from)
     }
 
     /// The commit index to send. Waits briefly for a slow disk; after that, the follower learns the index from the next
     /// message.
-    async fn synced(&self, committed: Option<LogId>) -> Option<LogId> {
+    async fn synced_commit(&self, committed: Option<LogId>) -> Option<LogId> {
         let committed = committed?;
         let waiting = self.gate.wait(committed.index);
-        match tokio::time::timeout(COMMIT_SYNC_WAIT, waiting).await {
+        match tokio::time::timeout(COMMIT_SYNC_TIMEOUT, waiting).await {
             Ok(Ok(())) => Some(committed),
             Ok(Err(_)) | Err(_) => None,
         }
     }
 
     /// Rejects a response with an implausible term.
-    fn check_answer(&self, asked: Vote, answered: Option<proto::Vote>) -> Result<(), Status> {
-        let vote = Vote::from(answered.unwrap_or_default());
-        terms::check(asked.leader_id.term, &vote, None).map_err(|implausible| {
+    fn check_response(&self, sent: Vote, received: Option<proto::Vote>) -> Result<(), Status> {
+        let vote = Vote::from(received.unwrap_or_default());
+        terms::check(sent.leader_id.term, &vote, None).map_err(|implausible| {
             tracing::warn!(member = self.target, address = self.address, %implausible, "rejected an invalid response");
             Status::unavailable(implausible.to_string())
         })
@@ -245,11 +249,11 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, AppendError> {
-        if self.contact.is_giving_way() {
+        if self.contact.is_stepping_down() {
             return Err(unreachable(Status::unavailable("this leader is stepping down")));
         }
         let deadline = Instant::now() + option.hard_ttl();
-        let committed = self.synced(rpc.leader_commit).await;
+        let committed = self.synced_commit(rpc.leader_commit).await;
         let request = proto::AppendRequest {
             cluster_id: self.peers.cluster_id.clone(),
             to: self.target,
@@ -257,15 +261,15 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             prev: rpc.prev_log_id.map(proto::LogId::from),
             entries: rpc.entries.iter().map(proto::Entry::from).collect(),
             committed: committed.map(proto::LogId::from),
-            must_have: self.must_have(),
+            must_have: self.required_log_id(),
         };
         let mut client = self.peers.client(&self.address).map_err(unreachable)?;
         let reply = self
             .peers
-            .bounded(&self.address, deadline, client.append(request))
+            .call_with_deadline(&self.address, deadline, client.append(request))
             .await
             .map_err(rpc_error)?;
-        self.check_answer(rpc.vote, reply.vote).map_err(unreachable)?;
+        self.check_response(rpc.vote, reply.vote).map_err(unreachable)?;
         append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
     }
 
@@ -279,16 +283,16 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             to: self.target,
             vote: Some(proto::Vote::from(rpc.vote)),
             last: rpc.last_log_id.map(proto::LogId::from),
-            must_have: self.must_have(),
+            must_have: self.required_log_id(),
         };
         let mut client = self.peers.client(&self.address).map_err(unreachable)?;
         let deadline = Instant::now() + option.hard_ttl();
         let reply = self
             .peers
-            .bounded(&self.address, deadline, client.vote(request))
+            .call_with_deadline(&self.address, deadline, client.vote(request))
             .await
             .map_err(rpc_error)?;
-        self.check_answer(rpc.vote, reply.vote).map_err(unreachable)?;
+        self.check_response(rpc.vote, reply.vote).map_err(unreachable)?;
         Ok(VoteResponse {
             vote: Vote::from(reply.vote.unwrap_or_default()),
             vote_granted: reply.granted,
@@ -314,13 +318,13 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         };
         let unreachable = |status: Status| StreamingError::Unreachable(Unreachable::new(&status));
         let mut client = self.peers.client(&self.address).map_err(unreachable)?;
-        let sending = client.install_snapshot(parts(start, *snapshot.snapshot));
+        let sending = client.install_snapshot(snapshot_messages(start, *snapshot.snapshot));
         let deadline = Instant::now() + option.hard_ttl();
         let reply = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            reply = self.peers.bounded(&self.address, deadline, sending) => reply.map_err(unreachable)?,
+            reply = self.peers.call_with_deadline(&self.address, deadline, sending) => reply.map_err(unreachable)?,
         };
-        self.check_answer(vote, reply.vote).map_err(unreachable)?;
+        self.check_response(vote, reply.vote).map_err(unreachable)?;
         Ok(SnapshotResponse {
             vote: Vote::from(reply.vote.unwrap_or_default()),
         })

@@ -24,68 +24,68 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::network::Peers;
-use crate::disk::DiskRoom;
+use super::network::PeerPool;
+use crate::disk::DiskMonitor;
 use crate::kv::KvError;
 use crate::log::MAX_ENTRY_BYTES;
 use crate::metrics::{RaftMetrics, gauge_value};
 use crate::proto;
-use crate::state::{Answer, encode_commands};
-use crate::types::{Commands, MemberId, Raft};
+use crate::state::{CommandResult, encode_commands};
+use crate::types::{EncodedCommands, MemberId, Raft};
 use crate::wire::{self, CallKind};
 
 /// Per queue. A second entry in progress would split commands that could share one sync and one message.
-const LEADER_BATCHES: usize = 1;
-const FOLLOWER_BATCHES: usize = 8;
+const MAX_LEADER_BATCHES: usize = 1;
+const MAX_FOLLOWER_BATCHES: usize = 8;
 /// A batch is full when it reaches either limit.
-const BATCH_COMMANDS: usize = 512;
-const BATCH_BYTES: usize = 256 << 10;
+const MAX_BATCH_COMMANDS: usize = 512;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The largest command that counts as small.
-const SMALL_BYTES: usize = 16 << 10;
+const SMALL_COMMAND_BYTES: usize = 16 << 10;
 /// The size limit of one proposal. An entry that exceeds the limit of the log would stop the log.
-const PROPOSAL_BYTES: usize = MAX_ENTRY_BYTES / 2;
+const MAX_PROPOSAL_BYTES: usize = MAX_ENTRY_BYTES / 2;
 /// How often an entry records how far each member has synced the log.
-const PROGRESS_EVERY: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Hands commands to the proposer.
 #[derive(Debug, Clone)]
-pub struct Proposals {
-    small: mpsc::Sender<Pending>,
-    large: mpsc::Sender<Pending>,
-    call_deadline: Duration,
+pub struct ProposalQueue {
+    small: mpsc::Sender<PendingProposal>,
+    large: mpsc::Sender<PendingProposal>,
+    call_timeout: Duration,
     limit: usize,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingProposal {
     commands: Vec<proto::Command>,
     bytes: usize,
     deadline: Instant,
-    answer: oneshot::Sender<Result<Vec<Answer>, KvError>>,
+    reply: oneshot::Sender<Result<Vec<CommandResult>, KvError>>,
 }
 
-impl Proposals {
+impl ProposalQueue {
     /// Proposes commands as one unit and waits until they are committed and applied on the leader.
-    pub async fn submit(&self, commands: Vec<proto::Command>) -> Result<Vec<Answer>, KvError> {
+    pub async fn submit(&self, commands: Vec<proto::Command>) -> Result<Vec<CommandResult>, KvError> {
         use prost::Message;
         let sizes = || commands.iter().map(Message::encoded_len);
         let bytes = sizes().sum();
-        if bytes > PROPOSAL_BYTES {
-            let limit = PROPOSAL_BYTES;
+        if bytes > MAX_PROPOSAL_BYTES {
+            let limit = MAX_PROPOSAL_BYTES;
             return Err(KvError::TxnTooLarge { bytes, limit });
         }
-        let is_small = sizes().all(|bytes| bytes <= SMALL_BYTES);
+        let is_small = sizes().all(|bytes| bytes <= SMALL_COMMAND_BYTES);
         let queue = if is_small { &self.small } else { &self.large };
-        let (answer, answered) = oneshot::channel();
-        let pending = Pending {
+        let (reply, answered) = oneshot::channel();
+        let pending = PendingProposal {
             bytes,
             commands,
-            deadline: Instant::now() + self.call_deadline,
-            answer,
+            deadline: Instant::now() + self.call_timeout,
+            reply,
         };
         queue.try_send(pending).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => KvError::Overloaded { limit: self.limit },
-            mpsc::error::TrySendError::Closed(_) => stopping(),
+            mpsc::error::TrySendError::Closed(_) => shutdown_error(),
         })?;
         answered.await.unwrap_or_else(|_| {
             Err(KvError::OutcomeUnknown {
@@ -95,7 +95,7 @@ impl Proposals {
     }
 
     /// Proposes one command.
-    pub async fn submit_one(&self, command: proto::command::Command) -> Result<Answer, KvError> {
+    pub async fn submit_one(&self, command: proto::command::Command) -> Result<CommandResult, KvError> {
         let command = proto::Command { command: Some(command) };
         let mut answers = self.submit(vec![command]).await?;
         answers.pop().ok_or_else(|| KvError::Internal {
@@ -104,60 +104,70 @@ impl Proposals {
     }
 }
 
-fn stopping() -> KvError {
+fn shutdown_error() -> KvError {
     KvError::Unavailable {
         reason: "shutting down".to_owned(),
     }
 }
 
-/// The tasks behind [`Proposals`].
+/// The tasks behind [`ProposalQueue`].
 pub struct Proposer {
     pub id: MemberId,
     pub raft: Raft,
-    pub peers: Arc<Peers>,
-    pub disk: Arc<DiskRoom>,
+    pub peers: Arc<PeerPool>,
+    pub disk: Arc<DiskMonitor>,
     pub metrics: Arc<RaftMetrics>,
     /// When an entry last recorded how far each member has synced the log.
-    pub progress_told: Mutex<Option<Instant>>,
+    pub progress_recorded_at: Mutex<Option<Instant>>,
 }
 
 impl Proposer {
     /// Starts the tasks on the current runtime.
-    pub fn spawn(self, call_deadline: Duration, limit: usize, stop: CancellationToken) -> Proposals {
+    pub fn spawn(self, call_timeout: Duration, limit: usize, stop: CancellationToken) -> ProposalQueue {
         let proposer = Arc::new(self);
         let start = |queued: &Gauge| {
             let (queue, waiting) = mpsc::channel(limit);
             tokio::spawn(Arc::clone(&proposer).run(waiting, queued.clone(), stop.clone()));
             queue
         };
-        Proposals {
+        ProposalQueue {
             small: start(&proposer.metrics.queued),
             large: start(&proposer.metrics.queued_large),
-            call_deadline,
+            call_timeout,
             limit,
         }
     }
 
-    async fn run(self: Arc<Self>, mut waiting: mpsc::Receiver<Pending>, queued: Gauge, stop: CancellationToken) {
-        let mut under_way = FuturesUnordered::new();
+    async fn run(
+        self: Arc<Self>,
+        mut waiting: mpsc::Receiver<PendingProposal>,
+        queued: Gauge,
+        stop: CancellationToken,
+    ) {
+        let mut in_flight = FuturesUnordered::new();
         loop {
             let leading = self.raft.metrics().borrow().current_leader == Some(self.id);
-            let room = under_way.len() < if leading { LEADER_BATCHES } else { FOLLOWER_BATCHES };
+            let has_capacity = in_flight.len()
+                < if leading {
+                    MAX_LEADER_BATCHES
+                } else {
+                    MAX_FOLLOWER_BATCHES
+                };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(()) = under_way.next() => {}
-                first = waiting.recv(), if room => {
+                Some(()) = in_flight.next() => {}
+                first = waiting.recv(), if has_capacity => {
                     let Some(first) = first else { return };
-                    under_way.push(Arc::clone(&self).carry_out(gather(first, &mut waiting)));
+                    in_flight.push(Arc::clone(&self).process_batch(collect_batch(first, &mut waiting)));
                 }
             }
             queued.set(gauge_value(waiting.len()));
         }
     }
 
-    async fn carry_out(self: Arc<Self>, batch: Vec<Pending>) {
-        let begun = Instant::now();
+    async fn process_batch(self: Arc<Self>, batch: Vec<PendingProposal>) {
+        let started = Instant::now();
         let Some(deadline) = batch.iter().map(|pending| pending.deadline).max() else {
             return;
         };
@@ -166,13 +176,13 @@ impl Proposer {
         let mut commands = Vec::with_capacity(batch.len());
         for pending in batch {
             counts.push(pending.commands.len());
-            callers.push(pending.answer);
+            callers.push(pending.reply);
             commands.extend(pending.commands);
         }
         let total = commands.len();
         self.metrics.proposals.inc_by(total as u64);
         self.metrics.batches.inc();
-        let outcome = self.decide(commands, deadline).await.and_then(|answers| {
+        let outcome = self.commit_batch(commands, deadline).await.and_then(|answers| {
             if answers.len() == total {
                 return Ok(answers);
             }
@@ -182,7 +192,7 @@ impl Proposer {
         });
         match outcome {
             Ok(answers) => {
-                self.metrics.commit_seconds.observe(begun.elapsed().as_secs_f64());
+                self.metrics.commit_seconds.observe(started.elapsed().as_secs_f64());
                 let mut answers = answers.into_iter();
                 for (count, caller) in counts.into_iter().zip(callers) {
                     // The caller may have gone away.
@@ -199,7 +209,11 @@ impl Proposer {
     }
 
     /// Gets a batch decided by the current leader.
-    async fn decide(&self, commands: Vec<proto::Command>, deadline: Instant) -> Result<Vec<Answer>, KvError> {
+    async fn commit_batch(
+        &self,
+        commands: Vec<proto::Command>,
+        deadline: Instant,
+    ) -> Result<Vec<CommandResult>, KvError> {
         let mut known = self.raft.metrics();
         loop {
             let leader = {
@@ -214,13 +228,13 @@ impl Proposer {
                 })
             };
             let attempt = match leader {
-                Some((id, _)) if id == self.id => self.propose_here(commands.clone(), deadline).await,
-                Some((id, address)) => self.propose_there(id, &address, commands.clone(), deadline).await,
-                None => Attempt::NotTaken("no leader elected".to_owned()),
+                Some((id, _)) if id == self.id => self.propose_locally(commands.clone(), deadline).await,
+                Some((id, address)) => self.forward_to_leader(id, &address, commands.clone(), deadline).await,
+                None => ProposalOutcome::NotAccepted("no leader elected".to_owned()),
             };
             let reason = match attempt {
-                Attempt::Decided(outcome) => return outcome,
-                Attempt::NotTaken(reason) => reason,
+                ProposalOutcome::Final(outcome) => return outcome,
+                ProposalOutcome::NotAccepted(reason) => reason,
             };
             if let Err(fatal) = &known.borrow().running_state {
                 return Err(KvError::Unavailable {
@@ -236,39 +250,39 @@ impl Proposer {
         }
     }
 
-    async fn propose_here(&self, commands: Vec<proto::Command>, deadline: Instant) -> Attempt {
+    async fn propose_locally(&self, commands: Vec<proto::Command>, deadline: Instant) -> ProposalOutcome {
         if let Err(full) = self.disk.check() {
-            return Attempt::Decided(Err(full));
+            return ProposalOutcome::Final(Err(full));
         }
-        let entry = Commands(encode_commands(commands, self.progress()));
+        let entry = EncodedCommands(encode_commands(commands, self.progress()));
         let answered = match self.raft.client_write_ff(entry).await {
             Ok(answered) => answered,
             Err(fatal) => {
-                return Attempt::Decided(Err(KvError::Unavailable {
+                return ProposalOutcome::Final(Err(KvError::Unavailable {
                     reason: fatal.to_string(),
                 }));
             }
         };
-        Attempt::Decided(match tokio::time::timeout_at(deadline, answered).await {
+        ProposalOutcome::Final(match tokio::time::timeout_at(deadline, answered).await {
             Ok(Ok(Ok(response))) => Ok(response.data),
             Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => {
-                return Attempt::NotTaken("this member is no longer the leader".to_owned());
+                return ProposalOutcome::NotAccepted("this member is no longer the leader".to_owned());
             }
             Ok(Ok(Err(error))) => Err(KvError::Internal {
                 reason: error.to_string(),
             }),
-            Ok(Err(_)) => unknown("this member lost leadership during the write"),
-            Err(_) => unknown("timed out waiting for a quorum to confirm the write"),
+            Ok(Err(_)) => outcome_unknown("this member lost leadership during the write"),
+            Err(_) => outcome_unknown("timed out waiting for a quorum to confirm the write"),
         })
     }
 
     /// How far each member has synced the log, if the next record is due; see [`super::setback`].
     fn progress(&self) -> Vec<proto::Progress> {
-        let mut told = self.progress_told.lock();
-        if told.is_some_and(|told| told.elapsed() < PROGRESS_EVERY) {
+        let mut recorded_at = self.progress_recorded_at.lock();
+        if recorded_at.is_some_and(|recorded_at| recorded_at.elapsed() < PROGRESS_INTERVAL) {
             return Vec::new();
         }
-        *told = Some(Instant::now());
+        *recorded_at = Some(Instant::now());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.id);
@@ -283,56 +297,56 @@ impl Proposer {
             .collect()
     }
 
-    async fn propose_there(
+    async fn forward_to_leader(
         &self,
         id: MemberId,
         address: &str,
         commands: Vec<proto::Command>,
         deadline: Instant,
-    ) -> Attempt {
+    ) -> ProposalOutcome {
         let mut known = self.raft.server_metrics();
         let replaced = known.wait_for(|metrics| metrics.current_leader.is_some_and(|leader| leader != id));
         let outcome = tokio::select! {
             outcome = self.peers.propose(id, address, commands, deadline) => outcome,
             // Without this, a leader that hangs would block the callers until their deadline.
             Ok(_) = replaced => {
-                return Attempt::Decided(unknown("the leader changed during the write"));
+                return ProposalOutcome::Final(outcome_unknown("the leader changed during the write"));
             }
         };
         match outcome {
-            Ok(reply) => Attempt::Decided(reply.answers.into_iter().map(answer_from_proto).collect()),
+            Ok(reply) => ProposalOutcome::Final(reply.answers.into_iter().map(answer_from_proto).collect()),
             Err(status) => match wire::error_from_status(&status, CallKind::Write) {
                 error @ (KvError::NoLeader { .. } | KvError::Unavailable { .. }) => {
-                    Attempt::NotTaken(error.to_string())
+                    ProposalOutcome::NotAccepted(error.to_string())
                 }
-                error => Attempt::Decided(Err(error)),
+                error => ProposalOutcome::Final(Err(error)),
             },
         }
     }
 }
 
 /// The result of one attempt to propose a batch.
-enum Attempt {
-    Decided(Result<Vec<Answer>, KvError>),
+enum ProposalOutcome {
+    Final(Result<Vec<CommandResult>, KvError>),
     /// The batch was certainly not carried out.
-    NotTaken(String),
+    NotAccepted(String),
 }
 
-fn unknown(reason: &str) -> Result<Vec<Answer>, KvError> {
+fn outcome_unknown(reason: &str) -> Result<Vec<CommandResult>, KvError> {
     Err(KvError::OutcomeUnknown {
         reason: reason.to_owned(),
     })
 }
 
 /// Collects waiting proposals until the batch is full. Proposals past their deadline get a timeout error.
-fn gather(first: Pending, waiting: &mut mpsc::Receiver<Pending>) -> Vec<Pending> {
+fn collect_batch(first: PendingProposal, waiting: &mut mpsc::Receiver<PendingProposal>) -> Vec<PendingProposal> {
     let now = Instant::now();
     let mut batch = Vec::new();
     let (mut commands, mut bytes) = (0, 0);
     let mut next = Some(first);
     while let Some(pending) = next {
         if pending.deadline <= now {
-            let _ = pending.answer.send(Err(KvError::Timeout {
+            let _ = pending.reply.send(Err(KvError::Timeout {
                 waited_ms: 0,
                 reason: "the write was queued for too long".to_owned(),
             }));
@@ -341,33 +355,33 @@ fn gather(first: Pending, waiting: &mut mpsc::Receiver<Pending>) -> Vec<Pending>
             bytes += pending.bytes;
             batch.push(pending);
         }
-        let is_full = commands >= BATCH_COMMANDS || bytes >= BATCH_BYTES;
+        let is_full = commands >= MAX_BATCH_COMMANDS || bytes >= MAX_BATCH_BYTES;
         next = if is_full { None } else { waiting.try_recv().ok() };
     }
     batch
 }
 
 /// Encodes an answer for the member that forwarded the command.
-pub fn answer_to_proto(answer: Answer) -> proto::CommandAnswer {
+pub fn answer_to_proto(answer: CommandResult) -> proto::CommandAnswer {
     use proto::command_answer::Answer as Wire;
     proto::CommandAnswer {
         answer: Some(match answer {
-            Answer::Txn(answer) => Wire::Txn(wire::answer_to_ref(answer)),
-            Answer::MemberId(id) => Wire::MemberId(id),
-            Answer::Level(level) => Wire::Level(level),
-            Answer::Refused(reason) => Wire::Refused(reason),
-            Answer::Unknown => Wire::Refused("unsupported command type".to_owned()),
+            CommandResult::Txn(answer) => Wire::Txn(wire::encode_txn_response(answer)),
+            CommandResult::MemberId(id) => Wire::MemberId(id),
+            CommandResult::FeatureLevel(level) => Wire::Level(level),
+            CommandResult::Refused(reason) => Wire::Refused(reason),
+            CommandResult::Unknown => Wire::Refused("unsupported command type".to_owned()),
         }),
     }
 }
 
-fn answer_from_proto(answer: proto::CommandAnswer) -> Result<Answer, KvError> {
+fn answer_from_proto(answer: proto::CommandAnswer) -> Result<CommandResult, KvError> {
     use proto::command_answer::Answer as Wire;
     match answer.answer {
-        Some(Wire::Txn(answer)) => Ok(Answer::Txn(wire::answer_from_ref(answer)?)),
-        Some(Wire::MemberId(id)) => Ok(Answer::MemberId(id)),
-        Some(Wire::Level(level)) => Ok(Answer::Level(level)),
-        Some(Wire::Refused(reason)) => Ok(Answer::Refused(reason)),
+        Some(Wire::Txn(answer)) => Ok(CommandResult::Txn(wire::decode_txn_response(answer)?)),
+        Some(Wire::MemberId(id)) => Ok(CommandResult::MemberId(id)),
+        Some(Wire::Level(level)) => Ok(CommandResult::FeatureLevel(level)),
+        Some(Wire::Refused(reason)) => Ok(CommandResult::Refused(reason)),
         // The command was carried out, but this version cannot read the answer.
         None => Err(KvError::OutcomeUnknown {
             reason: "the leader's response is not supported by this version".to_owned(),

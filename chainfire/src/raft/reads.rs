@@ -11,94 +11,94 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::network::Peers;
+use super::network::PeerPool;
 use crate::kv::KvError;
 use crate::metrics::RaftMetrics;
-use crate::state::State;
+use crate::state::AppliedState;
 use crate::types::{MemberId, Raft};
 use crate::wire::{self, CallKind};
 
 /// The number of concurrent rounds.
-const ROUNDS: usize = 2;
+const MAX_ROUNDS: usize = 2;
 /// The maximum number of reads per round.
-const ROUND_READS: usize = 4096;
+const MAX_ROUND_READS: usize = 4096;
 
 /// Blocks reads until this member's state is recent enough to serve them.
 #[derive(Debug, Clone)]
-pub struct Reads {
-    queue: mpsc::Sender<Waiting>,
-    call_deadline: Duration,
+pub struct ReadBarrier {
+    queue: mpsc::Sender<PendingRead>,
+    call_timeout: Duration,
     limit: usize,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingRead {
     deadline: Instant,
     ready: oneshot::Sender<Result<(), KvError>>,
 }
 
-impl Reads {
+impl ReadBarrier {
     /// Waits until this member has applied everything that was acknowledged before this call.
     pub async fn linearize(&self) -> Result<(), KvError> {
         let (ready, readied) = oneshot::channel();
-        let waiting = Waiting {
-            deadline: Instant::now() + self.call_deadline,
+        let waiting = PendingRead {
+            deadline: Instant::now() + self.call_timeout,
             ready,
         };
         self.queue.try_send(waiting).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => KvError::Overloaded { limit: self.limit },
-            mpsc::error::TrySendError::Closed(_) => stopping(),
+            mpsc::error::TrySendError::Closed(_) => shutdown_error(),
         })?;
-        readied.await.unwrap_or_else(|_| Err(stopping()))
+        readied.await.unwrap_or_else(|_| Err(shutdown_error()))
     }
 }
 
-fn stopping() -> KvError {
+fn shutdown_error() -> KvError {
     KvError::Unavailable {
         reason: "shutting down".to_owned(),
     }
 }
 
-/// The task behind [`Reads`].
-pub struct Reader {
+/// The task behind [`ReadBarrier`].
+pub struct ReadIndexWorker {
     pub id: MemberId,
     pub raft: Raft,
-    pub peers: Arc<Peers>,
-    pub state: State,
+    pub peers: Arc<PeerPool>,
+    pub state: AppliedState,
     pub metrics: Arc<RaftMetrics>,
 }
 
-impl Reader {
-    pub fn spawn(self, call_deadline: Duration, limit: usize, stop: CancellationToken) -> Reads {
+impl ReadIndexWorker {
+    pub fn spawn(self, call_timeout: Duration, limit: usize, stop: CancellationToken) -> ReadBarrier {
         let (queue, waiting) = mpsc::channel(limit);
         tokio::spawn(Arc::new(self).run(waiting, stop));
-        Reads {
+        ReadBarrier {
             queue,
-            call_deadline,
+            call_timeout,
             limit,
         }
     }
 
-    async fn run(self: Arc<Self>, mut waiting: mpsc::Receiver<Waiting>, stop: CancellationToken) {
-        let mut under_way = FuturesUnordered::new();
+    async fn run(self: Arc<Self>, mut waiting: mpsc::Receiver<PendingRead>, stop: CancellationToken) {
+        let mut in_flight = FuturesUnordered::new();
         let mut round = Vec::new();
         loop {
-            let room = under_way.len() < ROUNDS;
+            let has_capacity = in_flight.len() < MAX_ROUNDS;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(()) = under_way.next() => {}
-                count = waiting.recv_many(&mut round, ROUND_READS), if room => {
+                Some(()) = in_flight.next() => {}
+                count = waiting.recv_many(&mut round, MAX_ROUND_READS), if has_capacity => {
                     if count == 0 {
                         return;
                     }
-                    under_way.push(Arc::clone(&self).hold_round(std::mem::take(&mut round)));
+                    in_flight.push(Arc::clone(&self).run_round(std::mem::take(&mut round)));
                 }
             }
         }
     }
 
-    async fn hold_round(self: Arc<Self>, reads: Vec<Waiting>) {
+    async fn run_round(self: Arc<Self>, reads: Vec<PendingRead>) {
         self.metrics.read_rounds.inc();
         self.metrics.reads.inc_by(reads.len() as u64);
         let Some(deadline) = reads.iter().map(|read| read.deadline).max() else {
@@ -116,7 +116,7 @@ impl Reader {
         if crate::faults::stale_reads() {
             return Ok(());
         }
-        let mut known = self.raft.metrics();
+        let mut metrics_rx = self.raft.metrics();
         loop {
             let reason = match self.read_index(deadline).await {
                 Ok(index) => {
@@ -125,7 +125,7 @@ impl Reader {
                 }
                 Err(reason) => reason,
             };
-            if let Err(fatal) = &known.borrow_and_update().running_state {
+            if let Err(fatal) = &metrics_rx.borrow_and_update().running_state {
                 return Err(KvError::Unavailable {
                     reason: fatal.to_string(),
                 });
@@ -134,7 +134,7 @@ impl Reader {
             if pause >= deadline {
                 return Err(KvError::NoLeader { reason });
             }
-            let _ = tokio::time::timeout_at(pause, known.changed()).await;
+            let _ = tokio::time::timeout_at(pause, metrics_rx.changed()).await;
         }
     }
 

@@ -6,27 +6,27 @@
 use crate::types::{LogId, Vote};
 
 /// Each election raises the term by one. No cluster can hold this many elections while one of its members is away.
-const MOST_AHEAD: u64 = 1 << 32;
+const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// Why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Implausible {
+pub enum ImplausibleTerm {
     #[error("term {theirs} rejected: implausibly far ahead of this member's term {ours}")]
-    Ahead { theirs: u64, ours: u64 },
+    TooFarAhead { theirs: u64, ours: u64 },
     #[error("entry of term {entry} rejected: the message has the earlier term {vote}")]
-    Later { entry: u64, vote: u64 },
+    EntryAheadOfVote { entry: u64, vote: u64 },
 }
 
 /// Checks the vote in a message against this member's term, and the log entries that the message names against the
 /// vote.
-pub fn check(ours: u64, vote: &Vote, named: impl IntoIterator<Item = LogId>) -> Result<(), Implausible> {
+pub fn check(ours: u64, vote: &Vote, named: impl IntoIterator<Item = LogId>) -> Result<(), ImplausibleTerm> {
     let theirs = vote.leader_id.term;
-    if theirs.saturating_sub(ours) > MOST_AHEAD {
-        return Err(Implausible::Ahead { theirs, ours });
+    if theirs.saturating_sub(ours) > MAX_TERM_JUMP {
+        return Err(ImplausibleTerm::TooFarAhead { theirs, ours });
     }
     let latest = named.into_iter().map(|id| id.leader_id.term).max().unwrap_or(0);
     if latest > theirs {
-        return Err(Implausible::Later {
+        return Err(ImplausibleTerm::EntryAheadOfVote {
             entry: latest,
             vote: theirs,
         });
@@ -43,14 +43,14 @@ mod tests {
     #[test]
     fn terms_are_believed_that_elections_can_have_led_to() {
         let at = |term| LogId::new(CommittedLeaderId::new(term, 1), 7);
-        let far = 5 + MOST_AHEAD;
+        let far = 5 + MAX_TERM_JUMP;
         for (theirs, named, expected) in [
             (3, vec![], Ok(())),
             (far, vec![at(4), at(far)], Ok(())),
             (
                 far + 1,
                 vec![],
-                Err(Implausible::Ahead {
+                Err(ImplausibleTerm::TooFarAhead {
                     theirs: far + 1,
                     ours: 5,
                 }),
@@ -58,12 +58,16 @@ mod tests {
             (
                 u64::MAX,
                 vec![],
-                Err(Implausible::Ahead {
+                Err(ImplausibleTerm::TooFarAhead {
                     theirs: u64::MAX,
                     ours: 5,
                 }),
             ),
-            (6, vec![at(7), at(2)], Err(Implausible::Later { entry: 7, vote: 6 })),
+            (
+                6,
+                vec![at(7), at(2)],
+                Err(ImplausibleTerm::EntryAheadOfVote { entry: 7, vote: 6 }),
+            ),
         ] {
             assert_eq!(check(5, &Vote::new(theirs, 2), named), expected);
         }

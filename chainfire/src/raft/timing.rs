@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The durations of a member. All members of a cluster use the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
+pub struct RaftTiming {
     /// The heartbeat interval of an idle leader. openraft also gives up on an append after this time, so it must exceed
     /// the duration of a sync on a slow disk.
     pub heartbeat: Duration,
@@ -14,23 +14,23 @@ pub struct Timing {
     pub stagger: Duration,
     /// The timeout for a candidate's pre-vote requests and for the outcome of its election. Each failed election
     /// doubles the wait, because a slow disk may take seconds to store a vote.
-    pub vote_deadline: Duration,
+    pub vote_timeout: Duration,
     /// The timeout of a call on a member. It is shorter than the default timeout of clients (5 s), so that they receive
     /// the reason.
-    pub call_deadline: Duration,
+    pub call_timeout: Duration,
     /// The timeout for sending and installing one snapshot.
-    pub snapshot_deadline: Duration,
+    pub snapshot_timeout: Duration,
 }
 
-impl Default for Timing {
+impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(250),
             lease: Duration::from_millis(700),
             stagger: Duration::from_millis(60),
-            vote_deadline: Duration::from_millis(250),
-            call_deadline: Duration::from_secs(4),
-            snapshot_deadline: Duration::from_secs(300),
+            vote_timeout: Duration::from_millis(250),
+            call_timeout: Duration::from_secs(4),
+            snapshot_timeout: Duration::from_secs(300),
         }
     }
 }
@@ -38,29 +38,29 @@ impl Default for Timing {
 /// The wait for an election grows to at most 2^4 times the first wait.
 const MAX_DOUBLINGS: u32 = 4;
 /// A new election begins only after the new term of the previous one is on the disk, or after this timeout.
-pub const TAKE_UP_WITHIN: Duration = Duration::from_secs(30);
+pub const TERM_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Timing {
-    /// For slow disks and machines: appends and elections may take `pace` times as long.
+impl RaftTiming {
+    /// For slow disks and machines: appends and elections may take `factor` times as long.
     #[must_use]
-    pub fn at_pace(self, pace: u32) -> Self {
+    pub fn scaled(self, factor: u32) -> Self {
         Self {
-            heartbeat: self.heartbeat * pace,
-            lease: self.lease * pace,
-            stagger: self.stagger * pace,
-            vote_deadline: self.vote_deadline * pace,
+            heartbeat: self.heartbeat * factor,
+            lease: self.lease * factor,
+            stagger: self.stagger * factor,
+            vote_timeout: self.vote_timeout * factor,
             ..self
         }
     }
 
     /// A duration after this many consecutive failed elections.
-    pub fn after_failures(span: Duration, failures: u32) -> Duration {
+    pub fn backoff(span: Duration, failures: u32) -> Duration {
         span * (1 << failures.min(MAX_DOUBLINGS))
     }
 
     /// How long a member does not stand after it promised its vote to another.
-    pub fn promise(&self) -> Duration {
-        self.vote_deadline * 2
+    pub fn pre_vote_holdoff(&self) -> Duration {
+        self.vote_timeout * 2
     }
 
     /// The settings of openraft. Its own elections are off, because [`super::election`] decides.
@@ -72,7 +72,7 @@ impl Timing {
             election_timeout_min: lease_ms - 1,
             // Also how long a member refuses to vote after it heard from the leader.
             election_timeout_max: lease_ms,
-            install_snapshot_timeout: millis(self.snapshot_deadline),
+            install_snapshot_timeout: millis(self.snapshot_timeout),
             max_payload_entries: 64,
             replication_lag_threshold: 2000,
             snapshot_policy: openraft::SnapshotPolicy::Never,

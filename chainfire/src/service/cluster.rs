@@ -12,13 +12,13 @@ use crate::node::membership::{self, MembershipError};
 use crate::node::{Member, Node};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{self, cluster_server};
-use crate::raft::parts::chunks;
-use crate::state::{Answer, FEATURE_LEVEL};
+use crate::raft::snapshot_stream::chunks;
+use crate::state::{CommandResult, FEATURE_LEVEL};
 use crate::types::{MemberId, Membership, Peer};
 use crate::wire;
 
 /// Marks a call that another member forwarded. The receiver must be the leader, or refuse the call.
-const PASSED_ON: &str = "chainfire-passed-on";
+const FORWARDED_HEADER: &str = "chainfire-passed-on";
 
 /// The service `chainfire.Cluster`.
 #[derive(Debug, Clone)]
@@ -37,47 +37,47 @@ impl ClusterService {
 }
 
 /// Where a call is handled: by this member or by the leader.
-enum Route<T> {
-    Here(T),
-    There(Box<ClusterClient<Channel>>, Request<T>),
+enum LeaderRoute<T> {
+    Local(T),
+    Forward(Box<ClusterClient<Channel>>, Request<T>),
 }
 
-fn route<T>(member: &Member, request: Request<T>) -> Result<Route<T>, Status> {
-    if member.leads() {
-        return Ok(Route::Here(request.into_inner()));
+fn route<T>(member: &Member, request: Request<T>) -> Result<LeaderRoute<T>, Status> {
+    if member.is_leader() {
+        return Ok(LeaderRoute::Local(request.into_inner()));
     }
-    let no_leader = || wire::status_from_error(&member.no_leader());
-    if request.metadata().contains_key(PASSED_ON) {
+    let no_leader = || wire::status_from_error(&member.no_leader_error());
+    if request.metadata().contains_key(FORWARDED_HEADER) {
         return Err(no_leader());
     }
     let (_, address) = member.leader().ok_or_else(no_leader)?;
     let client = ClusterClient::new(member.peers().channel(&address)?);
-    let mut passed_on = Request::new(request.into_inner());
-    passed_on
+    let mut forwarded = Request::new(request.into_inner());
+    forwarded
         .metadata_mut()
-        .insert(PASSED_ON, MetadataValue::from_static("1"));
-    Ok(Route::There(Box::new(client), passed_on))
+        .insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
+    Ok(LeaderRoute::Forward(Box::new(client), forwarded))
 }
 
-fn refuse(error: MembershipError) -> Status {
+fn to_status(error: MembershipError) -> Status {
     let code = match &error {
         MembershipError::Kv(error) => return wire::status_from_error(error),
         MembershipError::Unknown { .. } => Code::NotFound,
         MembershipError::BadAddress { .. } => Code::InvalidArgument,
         MembershipError::AlreadyVoter { .. } | MembershipError::AddressTaken { .. } => Code::AlreadyExists,
-        MembershipError::UnderWay => Code::Aborted,
+        MembershipError::InProgress => Code::Aborted,
         MembershipError::Behind { .. }
         | MembershipError::NoQuorum { .. }
         | MembershipError::LastVoter { .. }
-        | MembershipError::StillThere { .. }
-        | MembershipError::NotThere { .. }
+        | MembershipError::OldAddressActive { .. }
+        | MembershipError::Unreachable { .. }
         | MembershipError::TooOld { .. }
-        | MembershipError::OtherCluster { .. } => Code::FailedPrecondition,
+        | MembershipError::ClusterMismatch { .. } => Code::FailedPrecondition,
     };
     Status::new(code, error.to_string())
 }
 
-fn members_of(membership: &Membership) -> Vec<proto::Member> {
+fn members_to_proto(membership: &Membership) -> Vec<proto::Member> {
     let voters: Vec<u64> = membership.voter_ids().collect();
     membership
         .nodes()
@@ -101,7 +101,7 @@ fn state_name(state: ServerState) -> &'static str {
 }
 
 /// Why a running member accepts no writes, or an empty string.
-fn problem_of(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) -> String {
+fn problem_text(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) -> String {
     let silent = metrics.millis_since_quorum_ack.map(std::time::Duration::from_millis);
     match metrics.current_leader {
         None => "no leader is known: check that a majority of voters is running and reachable".to_owned(),
@@ -112,10 +112,10 @@ fn problem_of(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) 
     }
 }
 
-fn status_of(node: &Node, member: &Member) -> proto::StatusResponse {
+fn member_status(node: &Node, member: &Member) -> proto::StatusResponse {
     let boundary = member.state().boundary();
     let compacted_revision = member.state().floor();
-    let members = members_of(&member.membership());
+    let members = members_to_proto(&member.membership());
     let (leader_id, leader_address) = member.leader().unwrap_or_default();
     let metrics = member.raft().metrics();
     let metrics = metrics.borrow();
@@ -148,8 +148,8 @@ fn status_of(node: &Node, member: &Member) -> proto::StatusResponse {
         state: state_name(metrics.state).to_owned(),
         members,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        problem: problem_of(member, &metrics),
-        repaired: member.repaired().unwrap_or_default().to_owned(),
+        problem: problem_text(member, &metrics),
+        repaired: member.repair_reason().unwrap_or_default().to_owned(),
         matched_index: metrics
             .replication
             .iter()
@@ -168,7 +168,7 @@ impl cluster_server::Cluster for ClusterService {
 
     async fn status(&self, _: Request<proto::StatusRequest>) -> Result<Response<proto::StatusResponse>, Status> {
         let status = match self.node.member() {
-            Ok(member) => status_of(&self.node, &member),
+            Ok(member) => member_status(&self.node, &member),
             Err(problem) => proto::StatusResponse {
                 member: Some(proto::Member {
                     name: self.node.options().name.clone(),
@@ -189,7 +189,7 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         _: Request<proto::MemberListRequest>,
     ) -> Result<Response<proto::MemberListResponse>, Status> {
-        let members = members_of(&self.member()?.membership());
+        let members = members_to_proto(&self.member()?.membership());
         Ok(Response::new(proto::MemberListResponse { members }))
     }
 
@@ -199,15 +199,15 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<proto::MemberAddResponse>, Status> {
         let member = self.member()?;
         let request = match route(&member, request)? {
-            Route::Here(request) => request,
-            Route::There(mut leader, request) => return leader.member_add(request).await,
+            LeaderRoute::Local(request) => request,
+            LeaderRoute::Forward(mut leader, request) => return leader.member_add(request).await,
         };
-        let place = membership::add(&member, &request).await.map_err(refuse)?;
+        let assignment = membership::add(&member, &request).await.map_err(to_status)?;
         Ok(Response::new(proto::MemberAddResponse {
             cluster_id: member.cluster_id().to_owned(),
-            member_id: place.id,
-            members: members_of(&member.membership()),
-            replaces: place.replaces.unwrap_or(0),
+            member_id: assignment.id,
+            members: members_to_proto(&member.membership()),
+            replaces: assignment.replaces.unwrap_or(0),
         }))
     }
 
@@ -217,12 +217,14 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<proto::MemberPromoteResponse>, Status> {
         let member = self.member()?;
         let request = match route(&member, request)? {
-            Route::Here(request) => request,
-            Route::There(mut leader, request) => return leader.member_promote(request).await,
+            LeaderRoute::Local(request) => request,
+            LeaderRoute::Forward(mut leader, request) => return leader.member_promote(request).await,
         };
-        membership::promote(&member, request.member_id).await.map_err(refuse)?;
+        membership::promote(&member, request.member_id)
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(proto::MemberPromoteResponse {
-            members: members_of(&member.membership()),
+            members: members_to_proto(&member.membership()),
         }))
     }
 
@@ -232,12 +234,14 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<proto::MemberRemoveResponse>, Status> {
         let member = self.member()?;
         let request = match route(&member, request)? {
-            Route::Here(request) => request,
-            Route::There(mut leader, request) => return leader.member_remove(request).await,
+            LeaderRoute::Local(request) => request,
+            LeaderRoute::Forward(mut leader, request) => return leader.member_remove(request).await,
         };
-        membership::remove(&member, request.member_id).await.map_err(refuse)?;
+        membership::remove(&member, request.member_id)
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(proto::MemberRemoveResponse {
-            members: members_of(&member.membership()),
+            members: members_to_proto(&member.membership()),
         }))
     }
 
@@ -247,14 +251,14 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<proto::MemberReplaceResponse>, Status> {
         let member = self.member()?;
         let request = match route(&member, request)? {
-            Route::Here(request) => request,
-            Route::There(mut leader, request) => return leader.member_replace(request).await,
+            LeaderRoute::Local(request) => request,
+            LeaderRoute::Forward(mut leader, request) => return leader.member_replace(request).await,
         };
         membership::replace(&member, request.dead_id, request.learner_id)
             .await
-            .map_err(refuse)?;
+            .map_err(to_status)?;
         Ok(Response::new(proto::MemberReplaceResponse {
-            members: members_of(&member.membership()),
+            members: members_to_proto(&member.membership()),
         }))
     }
 
@@ -264,10 +268,10 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<proto::MemberMoveResponse>, Status> {
         let member = self.member()?;
         let request = match route(&member, request)? {
-            Route::Here(request) => request,
-            Route::There(mut leader, request) => return leader.member_move(request).await,
+            LeaderRoute::Local(request) => request,
+            LeaderRoute::Forward(mut leader, request) => return leader.member_move(request).await,
         };
-        membership::relocate(&member, &request).await.map_err(refuse)?;
+        membership::change_address(&member, &request).await.map_err(to_status)?;
         Ok(Response::new(proto::MemberMoveResponse {}))
     }
 
@@ -277,8 +281,8 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<proto::SetFeatureLevelResponse>, Status> {
         let member = self.member()?;
         let request = match route(&member, request)? {
-            Route::Here(request) => request,
-            Route::There(mut leader, request) => return leader.set_feature_level(request).await,
+            LeaderRoute::Local(request) => request,
+            LeaderRoute::Forward(mut leader, request) => return leader.set_feature_level(request).await,
         };
         if request.level > FEATURE_LEVEL {
             return Err(Status::failed_precondition(format!(
@@ -286,13 +290,13 @@ impl cluster_server::Cluster for ClusterService {
                  first"
             )));
         }
-        membership::all_know_level(&member, request.level)
+        membership::check_feature_level(&member, request.level)
             .await
-            .map_err(refuse)?;
+            .map_err(to_status)?;
         let command = proto::command::Command::SetLevel(proto::SetLevel { level: request.level });
         match member.proposals().submit_one(command).await {
-            Ok(Answer::Level(level)) => Ok(Response::new(proto::SetFeatureLevelResponse { level })),
-            Ok(Answer::Refused(reason)) => Err(Status::failed_precondition(reason)),
+            Ok(CommandResult::FeatureLevel(level)) => Ok(Response::new(proto::SetFeatureLevelResponse { level })),
+            Ok(CommandResult::Refused(reason)) => Err(Status::failed_precondition(reason)),
             Ok(other) => Err(Status::internal(format!(
                 "unexpected response to a feature level change: {other:?}"
             ))),
@@ -321,7 +325,7 @@ impl cluster_server::Cluster for ClusterService {
             .await
             .map_err(|error| wire::status_from_error(&error))?;
         let (state, snapshots) = (member.state().clone(), member.snapshots().clone());
-        let file = tokio::task::spawn_blocking(move || snapshots.create_unnamed(&state))
+        let file = tokio::task::spawn_blocking(move || snapshots.create_unlinked(&state))
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|error| {

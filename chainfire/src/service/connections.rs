@@ -8,7 +8,7 @@
 //! A client that opens connections and leaves them idle therefore cannot lock out others. Nor can one that keeps them
 //! busy: an address gets at most half. HTTP/2 and TCP keepalives detect a peer that disappeared silently.
 //!
-//! Connections that have not authenticated have tighter limits: see [`super::strangers`].
+//! Connections that have not authenticated have tighter limits: see [`super::unauthenticated`].
 //!
 //! What must never happen: an authenticated connection is closed because its active calls are quiet.
 
@@ -25,25 +25,25 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::strangers::MAX_CALLS;
-use crate::transport::{Authenticated, client_network};
+use super::unauthenticated::MAX_CALLS;
+use crate::transport::{AuthFlag, client_network};
 
 /// How long a connection may be without a call.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct IdleTimeouts {
     /// Before its first call.
-    pub first: Duration,
+    pub before_first_call: Duration,
     /// After a call.
-    pub next: Duration,
+    pub between_calls: Duration,
 }
 
-pub const PATIENCE: Patience = Patience {
-    first: Duration::from_secs(30),
-    next: Duration::from_secs(300),
+pub const IDLE_TIMEOUTS: IdleTimeouts = IdleTimeouts {
+    before_first_call: Duration::from_secs(30),
+    between_calls: Duration::from_secs(300),
 };
 
 /// One address gets half of the connections of a port, and at least this many.
-const SMALLEST_SHARE: usize = 16;
+const MIN_PER_ADDRESS: usize = 16;
 
 /// All connections, owned by the task that accepts them.
 #[derive(Debug)]
@@ -55,16 +55,16 @@ pub struct Connections {
 /// The state of one connection.
 #[derive(Debug)]
 pub struct Connection {
-    usage: Mutex<Usage>,
+    activity: Mutex<ConnectionActivity>,
     /// Cancelled when the connection must close: its slot is needed, or the whole port closes.
     pub close: CancellationToken,
-    pub authenticated: Authenticated,
+    pub authenticated: AuthFlag,
 }
 
 #[derive(Debug)]
-struct Usage {
-    calls: usize,
-    calls_begun: usize,
+struct ConnectionActivity {
+    active_calls: usize,
+    total_calls: usize,
     /// When the last call ended, or when the connection was opened if there was none.
     idle_since: Instant,
 }
@@ -77,8 +77,8 @@ impl Connections {
 
     /// Admits a new connection. `None` if there is no room for its address, and all connections that could make some have
     /// active calls.
-    pub fn admit(&mut self, from: IpAddr, port_closes: &CancellationToken) -> Option<Arc<Connection>> {
-        let (from, share) = (client_network(from), (self.limit / 2).max(SMALLEST_SHARE));
+    pub fn admit(&mut self, from: IpAddr, shutdown: &CancellationToken) -> Option<Arc<Connection>> {
+        let (from, share) = (client_network(from), (self.limit / 2).max(MIN_PER_ADDRESS));
         if self.open.len() >= share.min(self.limit) {
             // A connection that has ended is referenced only here.
             self.open.retain(|(_, connection)| Arc::strong_count(connection) > 1);
@@ -91,54 +91,58 @@ impl Connections {
                 self.open.swap_remove(index).1.close.cancel();
             }
         }
-        let connection = Arc::new(Connection::new(port_closes));
+        let connection = Arc::new(Connection::new(shutdown));
         self.open.push((from, Arc::clone(&connection)));
         Some(connection)
     }
 }
 
 impl Connection {
-    pub fn new(port_closes: &CancellationToken) -> Self {
+    pub fn new(shutdown: &CancellationToken) -> Self {
         Self {
-            usage: Mutex::new(Usage {
-                calls: 0,
-                calls_begun: 0,
+            activity: Mutex::new(ConnectionActivity {
+                active_calls: 0,
+                total_calls: 0,
                 idle_since: Instant::now(),
             }),
-            close: port_closes.child_token(),
-            authenticated: Authenticated::default(),
+            close: shutdown.child_token(),
+            authenticated: AuthFlag::default(),
         }
     }
 
     /// Records a new call. It counts as active until the returned value is dropped.
-    pub fn call(self: &Arc<Self>) -> Call {
-        let mut usage = self.usage.lock();
-        usage.calls += 1;
-        usage.calls_begun += 1;
-        Call(Arc::clone(self))
+    pub fn begin_call(self: &Arc<Self>) -> ActiveCall {
+        let mut activity = self.activity.lock();
+        activity.active_calls += 1;
+        activity.total_calls += 1;
+        ActiveCall(Arc::clone(self))
     }
 
-    pub fn calls_begun(&self) -> usize {
-        self.usage.lock().calls_begun
+    pub fn total_calls(&self) -> usize {
+        self.activity.lock().total_calls
     }
 
     fn idle_since(&self) -> Option<Instant> {
-        let usage = self.usage.lock();
-        (usage.calls == 0).then_some(usage.idle_since)
+        let activity = self.activity.lock();
+        (activity.active_calls == 0).then_some(activity.idle_since)
     }
 
     /// Returns when the connection has been without a call for too long.
-    pub async fn is_left(&self, patience: Patience) {
+    pub async fn wait_idle_timeout(&self, timeouts: IdleTimeouts) {
         loop {
             let now = Instant::now();
             let until = {
-                let usage = self.usage.lock();
-                let allowed = if usage.calls_begun > 0 {
-                    patience.next
+                let activity = self.activity.lock();
+                let allowed = if activity.total_calls > 0 {
+                    timeouts.between_calls
                 } else {
-                    patience.first
+                    timeouts.before_first_call
                 };
-                let since = if usage.calls == 0 { usage.idle_since } else { now };
+                let since = if activity.active_calls == 0 {
+                    activity.idle_since
+                } else {
+                    now
+                };
                 since + allowed
             };
             if until <= now {
@@ -151,21 +155,21 @@ impl Connection {
 
 /// An active call, from the first byte of the request to the last byte of the response.
 #[derive(Debug)]
-pub struct Call(Arc<Connection>);
+pub struct ActiveCall(Arc<Connection>);
 
-impl Call {
-    pub fn answer(self, body: Body) -> Answer {
-        Answer { body, _call: self }
+impl ActiveCall {
+    pub fn track_body(self, body: Body) -> TrackedBody {
+        TrackedBody { body, _call: self }
     }
 }
 
-impl Drop for Call {
+impl Drop for ActiveCall {
     fn drop(&mut self) {
-        let mut usage = self.0.usage.lock();
-        usage.calls -= 1;
-        usage.idle_since = Instant::now();
+        let mut activity = self.0.activity.lock();
+        activity.active_calls -= 1;
+        activity.idle_since = Instant::now();
         // Early enough for a client to change to a new connection before this one is no longer read.
-        if usage.calls_begun >= MAX_CALLS / 2 && !self.0.authenticated.is_set() {
+        if activity.total_calls >= MAX_CALLS / 2 && !self.0.authenticated.is_set() {
             self.0.close.cancel();
         }
     }
@@ -173,12 +177,12 @@ impl Drop for Call {
 
 /// A response body that is being sent.
 #[derive(Debug)]
-pub struct Answer {
+pub struct TrackedBody {
     body: Body,
-    _call: Call,
+    _call: ActiveCall,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

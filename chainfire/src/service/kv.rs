@@ -39,7 +39,7 @@ impl KvService {
     }
 }
 
-fn refuse(error: KvError) -> Status {
+fn to_status(error: KvError) -> Status {
     status_from_error(&error)
 }
 
@@ -47,34 +47,34 @@ fn refuse(error: KvError) -> Status {
 impl proto::kv_server::Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
         let (key, consistency): (Key, Consistency) = request.into_inner().into();
-        let answer = self.kv.get(key, consistency).await.map_err(refuse)?;
+        let answer = self.kv.get(key, consistency).await.map_err(to_status)?;
         Ok(Response::new(answer.into()))
     }
 
     async fn range(&self, request: Request<proto::RangeRequest>) -> Result<Response<proto::RangeResponse>, Status> {
         let query = RangeQuery::from(request.into_inner());
-        let answer = self.kv.range(query).await.map_err(refuse)?;
+        let answer = self.kv.range(query).await.map_err(to_status)?;
         Ok(Response::new(answer.into()))
     }
 
     async fn put(&self, request: Request<proto::PutRequest>) -> Result<Response<proto::PutResponse>, Status> {
         let request = request.into_inner();
-        let revision = self.kv.put(request.key, request.value).await.map_err(refuse)?;
+        let revision = self.kv.put(request.key, request.value).await.map_err(to_status)?;
         Ok(Response::new(proto::PutResponse { revision }))
     }
 
     async fn delete(&self, request: Request<proto::DeleteRequest>) -> Result<Response<proto::DeleteResponse>, Status> {
         let txn = Txn::default().then(Op::from(request.into_inner()));
-        let answer = self.kv.txn(txn).await.map_err(refuse)?;
+        let answer = self.kv.txn(txn).await.map_err(to_status)?;
         Ok(Response::new(proto::DeleteResponse {
             revision: answer.revision,
-            deleted: answer.touched(),
+            deleted: answer.affected_keys(),
         }))
     }
 
     async fn txn(&self, request: Request<proto::TxnRequest>) -> Result<Response<proto::TxnResponse>, Status> {
-        let txn = Txn::try_from(request.into_inner()).map_err(refuse)?;
-        let answer = self.kv.txn(txn).await.map_err(refuse)?;
+        let txn = Txn::try_from(request.into_inner()).map_err(to_status)?;
+        let answer = self.kv.txn(txn).await.map_err(to_status)?;
         Ok(Response::new(answer.into()))
     }
 
@@ -82,16 +82,16 @@ impl proto::kv_server::Kv for KvService {
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let proto::WatchRequest { prefix, from_revision } = request.into_inner();
-        let batches = self.kv.watch(prefix, from_revision).await.map_err(refuse)?;
-        let goodbye = stream::once(async {
-            Err(refuse(KvError::Unavailable {
+        let batches = self.kv.watch(prefix, from_revision).await.map_err(to_status)?;
+        let shutdown_error = stream::once(async {
+            Err(to_status(KvError::Unavailable {
                 reason: "shutting down".to_owned(),
             }))
         });
         let responses = batches
-            .map(|batch| batch.map(Into::into).map_err(refuse))
+            .map(|batch| batch.map(Into::into).map_err(to_status))
             .take_until(self.shutdown.clone().cancelled_owned())
-            .chain(goodbye);
+            .chain(shutdown_error);
         Ok(Response::new(responses.boxed()))
     }
 }

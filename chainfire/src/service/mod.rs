@@ -5,9 +5,9 @@ mod connections;
 mod kv;
 mod raft;
 mod server;
-mod strangers;
+mod unauthenticated;
 
 pub use cluster::ClusterService;
 pub use kv::KvService;
 pub use raft::RaftService;
-pub use server::{Server, ServerError, member_routes, only_http2, serve_connections, serve_local_connections};
+pub use server::{Server, ServerError, member_routes, require_http2, serve_connections, serve_local_connections};

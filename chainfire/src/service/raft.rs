@@ -13,7 +13,7 @@ use crate::codec::CodecError;
 use crate::kv::KvError;
 use crate::node::{Member, Node};
 use crate::proto::{self, raft_server};
-use crate::raft::election::PreVote;
+use crate::raft::election::PreVoteCheck;
 use crate::raft::proposer::answer_to_proto;
 use crate::raft::reads::confirmed_index;
 use crate::raft::terms;
@@ -52,14 +52,14 @@ impl RaftService {
 }
 
 /// Returns the vote of a message, or an error if the term of the vote or of a named entry is implausible.
-fn believed(
+fn validate_vote(
     member: &Member,
     vote: Option<proto::Vote>,
-    named: impl IntoIterator<Item = LogId>,
+    log_ids: impl IntoIterator<Item = LogId>,
 ) -> Result<Vote, Status> {
     let vote = Vote::from(vote.unwrap_or_default());
     let term = member.raft().metrics().borrow().current_term;
-    terms::check(term, &vote, named).map_err(|implausible| {
+    terms::check(term, &vote, log_ids).map_err(|implausible| {
         let sender = vote.leader_id.node_id;
         let address = member.membership().get_node(&sender).map(|peer| peer.address.clone());
         tracing::warn!(sender, address, %implausible, "rejected an invalid message claiming to be from a member");
@@ -76,14 +76,14 @@ impl raft_server::Raft for RaftService {
         let entries = request
             .entries
             .into_iter()
-            .map(|entry| Entry::try_from(compact(entry)))
+            .map(|entry| Entry::try_from(detach_payload(entry)))
             .collect::<Result<Vec<_>, _>>()
             .map_err(malformed)?;
         let (prev_log_id, leader_commit) = (request.prev.map(LogId::from), request.committed.map(LogId::from));
         let ends = [prev_log_id, leader_commit].into_iter().flatten();
-        let named = entries.iter().map(|entry| entry.log_id).chain(ends);
+        let log_ids = entries.iter().map(|entry| entry.log_id).chain(ends);
         let rpc = AppendEntriesRequest::<TypeConfig> {
-            vote: believed(&member, request.vote, named)?,
+            vote: validate_vote(&member, request.vote, log_ids)?,
             prev_log_id,
             entries,
             leader_commit,
@@ -92,10 +92,10 @@ impl raft_server::Raft for RaftService {
             .prev_log_id
             .into_iter()
             .chain(rpc.entries.iter().map(|entry| entry.log_id));
-        member.memory().check(request.must_have, sent).await?;
+        member.rollback_detector().check(request.must_have, sent).await?;
         let response = member.raft().append_entries(rpc).await.map_err(raft_error)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            member.contact().heard();
+            member.contact().record_contact();
         }
         Ok(Response::new(append_reply(response)))
     }
@@ -105,14 +105,14 @@ impl raft_server::Raft for RaftService {
         let member = self.member(&request.cluster_id, request.to)?;
         let last_log_id = request.last.map(LogId::from);
         let rpc = VoteRequest {
-            vote: believed(&member, request.vote, last_log_id)?,
+            vote: validate_vote(&member, request.vote, last_log_id)?,
             last_log_id,
         };
-        member.memory().check(request.must_have, []).await?;
+        member.rollback_detector().check(request.must_have, []).await?;
         let voting = member.contact().begin_voting();
         let response = member.raft().vote(rpc).await.map_err(raft_error)?;
         if response.vote_granted {
-            member.contact().heard();
+            member.contact().record_contact();
         }
         drop(voting);
         Ok(Response::new(proto::VoteReply {
@@ -131,7 +131,7 @@ impl raft_server::Raft for RaftService {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?
             .last_log_id;
-        let (leading, term, known) = {
+        let (is_leader, term, known) = {
             let metrics = member.raft().metrics();
             let metrics = metrics.borrow();
             let known = metrics
@@ -139,30 +139,30 @@ impl raft_server::Raft for RaftService {
                 .membership()
                 .get_node(&request.candidate)
                 .is_some();
-            let leads = metrics.state == ServerState::Leader && !member.contact().is_giving_way();
+            let leads = metrics.state == ServerState::Leader && !member.contact().is_stepping_down();
             (leads, metrics.current_term, known)
         };
-        let question = PreVote {
-            leading,
-            standing: member.contact().is_standing(),
-            silence: member.contact().silence(),
+        let question = PreVoteCheck {
+            is_leader,
+            is_candidate: member.contact().is_campaigning(),
+            since_last_contact: member.contact().since_last_contact(),
             lease: member.timing().lease,
             my_last,
             candidate_last: request.last.map(LogId::from),
         };
         let answer = if known {
-            question.answer()
+            question.evaluate()
         } else {
             Err(format!("member {} has been removed", request.candidate))
         };
         if answer.is_ok() {
-            member.contact().promised(member.timing().promise());
+            member.contact().record_pre_vote(member.timing().pre_vote_holdoff());
         }
         Ok(Response::new(proto::PreVoteReply {
             granted: answer.is_ok(),
             reason: answer.err().unwrap_or_default(),
             term,
-            lacks_room: member.lacks_room(),
+            lacks_room: member.is_unfit_to_lead(),
         }))
     }
 
@@ -178,10 +178,10 @@ impl raft_server::Raft for RaftService {
             ));
         };
         let member = self.member(&start.cluster_id, start.to)?;
-        let vote = believed(&member, start.vote, start.last.map(LogId::from))?;
-        member.contact().heard();
+        let vote = validate_vote(&member, start.vote, start.last.map(LogId::from))?;
+        member.contact().record_contact();
         let (path, file) = member.snapshots().begin_receiving().map_err(snapshot_status)?;
-        let received = receive(&member, tokio::fs::File::from_std(file), &mut parts, start.bytes).await;
+        let received = receive_snapshot(&member, tokio::fs::File::from_std(file), &mut parts, start.bytes).await;
         if let Err(status) = received {
             // If this fails, the next start removes the file.
             let _ = std::fs::remove_file(&path);
@@ -192,7 +192,7 @@ impl raft_server::Raft for RaftService {
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(snapshot_status)?;
-        member.contact().heard();
+        member.contact().record_contact();
         let last_membership = start
             .membership
             .map(StoredMembership::try_from)
@@ -232,7 +232,7 @@ impl raft_server::Raft for RaftService {
     async fn propose(&self, request: Request<proto::ProposeRequest>) -> Result<Response<proto::ProposeReply>, Status> {
         let request = request.into_inner();
         let member = self.member(&request.cluster_id, request.to)?;
-        if !member.leads() {
+        if !member.is_leader() {
             // Do not forward the call again: the caller retries when it knows the leader.
             return Err(wire::status_from_error(&KvError::NoLeader {
                 reason: "the contacted member is not the leader".to_owned(),
@@ -250,7 +250,7 @@ impl raft_server::Raft for RaftService {
     }
 }
 
-async fn receive(
+async fn receive_snapshot(
     member: &Member,
     mut file: tokio::fs::File,
     parts: &mut Streaming<proto::SnapshotPart>,
@@ -264,7 +264,7 @@ async fn receive(
         };
         written += data.len() as u64;
         file.write_all(&data).await.map_err(|error| io_status(&error))?;
-        member.contact().heard();
+        member.contact().record_contact();
     }
     if written != expected {
         return Err(Status::data_loss(format!(
@@ -276,7 +276,7 @@ async fn receive(
 
 /// Copies an entry into its own buffer. Otherwise the in-memory history would keep the whole request buffer for as long
 /// as it keeps the smallest value from it.
-fn compact(mut entry: proto::Entry) -> proto::Entry {
+fn detach_payload(mut entry: proto::Entry) -> proto::Entry {
     if let Some(proto::entry::Payload::Commands(commands)) = &mut entry.payload {
         *commands = bytes::Bytes::copy_from_slice(commands);
     }

@@ -29,29 +29,29 @@ use tonic::transport::server::TcpConnectInfo;
 use tonic_health::ServingStatus;
 use tower::ServiceExt as _;
 
-use super::connections::{Connection, Connections, PATIENCE, Patience};
+use super::connections::{Connection, Connections, IDLE_TIMEOUTS, IdleTimeouts};
 use super::raft::RaftService;
-use super::strangers::{Budgeted, Strangers, Ticket};
+use super::unauthenticated::{AuthQueue, BudgetedStream, QueueTicket};
 use super::{ClusterService, KvService};
-use crate::node::{Node, Phase};
+use crate::node::{Node, NodePhase};
 use crate::proto::cluster_server::ClusterServer;
 use crate::proto::kv_server::KvServer;
 use crate::proto::raft_server::RaftServer;
 use crate::proto::{self};
 use crate::raft::network::MAX_MESSAGE_BYTES;
-use crate::transport::{self, Accepted, Accepts, BindError, Remote};
+use crate::transport::{self, AcceptMode, AcceptedStream, BindError, PeerInfo};
 
 /// How long active calls may continue after a shutdown began.
-const DRAIN_DEADLINE: Duration = Duration::from_millis(1000);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
 /// How long to keep a connection over the limit open in order to send the refusal.
-const REFUSE_WITHIN: Duration = Duration::from_secs(2);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer may take to close a connection that this server is closing.
-const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long active calls may continue on a connection whose TLS configuration was replaced. It accepts no new calls, and
 /// a write that is cut off would have an unknown outcome.
-const REPLACED_WITHIN: Duration = Duration::from_secs(10);
+const TLS_RELOAD_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent calls per connection.
-const CALLS_PER_CONNECTION: u32 = 4096;
+const MAX_CONCURRENT_CALLS: u32 = 4096;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
@@ -68,32 +68,32 @@ pub enum ServerError {
 pub struct Server {
     address: SocketAddr,
     stop: CancellationToken,
-    accepting: tokio::task::JoinHandle<()>,
+    accept_task: tokio::task::JoinHandle<()>,
 }
 
 impl Server {
     /// Listens on an address and serves a node until [`stop`](Self::stop). Clients are served on the current runtime.
-    pub async fn start(node: Node, listen: &str, accepts: Accepts) -> Result<Self, ServerError> {
+    pub async fn start(node: Node, listen: &str, accepts: AcceptMode) -> Result<Self, ServerError> {
         let listener = transport::bind(listen).await?;
         let address = listener.local_addr()?;
         let stop = CancellationToken::new();
-        let clients = node.options().limits.clients;
+        let max_clients = node.options().limits.clients;
         let replication = node.replication().clone();
-        let port = Port {
+        let port = PortServer {
             accepts,
             app: router(node, &stop).await?,
-            clients,
-            patience: PATIENCE,
-            client_threads: Some(Handle::current()),
+            max_clients,
+            idle_timeouts: IDLE_TIMEOUTS,
+            client_runtime: Some(Handle::current()),
         };
         // A socket is watched by the runtime in which it is created.
         let _inside = replication.enter();
         let listener = TcpListener::from_std(listener.into_inner().into_std()?)?;
-        let accepting = replication.spawn(port.serve(listener, stop.clone()));
+        let accept_task = replication.spawn(port.serve(listener, stop.clone()));
         Ok(Self {
             address,
             stop,
-            accepting,
+            accept_task,
         })
     }
 
@@ -105,7 +105,7 @@ impl Server {
     pub async fn stop(self) {
         self.stop.cancel();
         // The panic hook has already reported a panic of this task.
-        let _ = self.accepting.await;
+        let _ = self.accept_task.await;
     }
 }
 
@@ -125,13 +125,13 @@ async fn router(node: Node, stop: &CancellationToken) -> Result<axum::Router, Se
         .add_service(reflection(proto::DESCRIPTORS).build_v1alpha()?);
     Ok(routes
         .into_axum_router()
-        .layer(from_fn(only_http2))
+        .layer(from_fn(require_http2))
         .route("/metrics", get(move || async move { node.metrics().render() })))
 }
 
 /// Refuses HTTP/1, which no client of these services uses. Browsers do: otherwise a web page could call these services
 /// by resolving its own host name to this machine.
-pub async fn only_http2(request: Request, next: Next) -> Response {
+pub async fn require_http2(request: Request, next: Next) -> Response {
     match request.version() {
         http::Version::HTTP_2 => next.run(request).await,
         _ => (
@@ -154,7 +154,7 @@ pub fn member_routes(node: Node) -> Routes {
 async fn report_health(node: Node, health: tonic_health::server::HealthReporter, stop: CancellationToken) {
     let mut phase = node.phase();
     loop {
-        let serving = matches!(*phase.borrow_and_update(), Phase::Serving(_));
+        let serving = matches!(*phase.borrow_and_update(), NodePhase::Serving(_));
         let status = if serving {
             ServingStatus::Serving
         } else {
@@ -173,21 +173,21 @@ async fn report_health(node: Node, health: tonic_health::server::HealthReporter,
 const KV_NAME: &str = <KvServer<KvService> as tonic::server::NamedService>::NAME;
 const CLUSTER_NAME: &str = <ClusterServer<ClusterService> as tonic::server::NamedService>::NAME;
 
-/// Serves the connections of a listener until `stop`, at most `clients` at once. Then waits up to a second for active
+/// Serves the connections of a listener until `stop`, at most `max_clients` at once. Then waits up to a second for active
 /// calls.
 pub async fn serve_connections(
     listener: TcpListener,
-    accepts: Accepts,
+    accepts: AcceptMode,
     app: axum::Router,
-    clients: usize,
+    max_clients: usize,
     stop: CancellationToken,
 ) {
-    let port = Port {
+    let port = PortServer {
         accepts,
         app,
-        clients,
-        patience: PATIENCE,
-        client_threads: None,
+        max_clients,
+        idle_timeouts: IDLE_TIMEOUTS,
+        client_runtime: None,
     };
     port.serve(listener, stop).await;
 }
@@ -197,17 +197,18 @@ pub async fn serve_local_connections(
     listener: UnixListener,
     is_trusted: fn(UCred) -> bool,
     app: axum::Router,
-    clients: usize,
+    max_clients: usize,
     stop: CancellationToken,
 ) {
-    let (tasks, mut connections, mut strangers) = (TaskTracker::new(), Connections::new(clients), Strangers::new());
+    let (tasks, mut connections, mut auth_queue) =
+        (TaskTracker::new(), Connections::new(max_clients), AuthQueue::new());
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     while let Some((stream, _)) = accept(|| listener.accept(), &stop).await {
         let is_trusted = stream.peer_cred().is_ok_and(is_trusted);
         let ticket = if is_trusted {
             None
         } else {
-            strangers.enqueue(address.ip())
+            auth_queue.enqueue(address.ip())
         };
         // Other users of this machine cannot take the share of the trusted ones.
         let group = if is_trusted {
@@ -221,7 +222,7 @@ pub async fn serve_local_connections(
         else {
             continue;
         };
-        let remote = Remote {
+        let remote = PeerInfo {
             address,
             local: Some(address),
             is_encrypted: false,
@@ -232,8 +233,8 @@ pub async fn serve_local_connections(
         };
         let app = app.clone();
         tasks.spawn(async move {
-            serve_in_turn(ticket, &connection, || {
-                serve_stream(stream, remote, app, &connection, PATIENCE)
+            serve_with_ticket(ticket, &connection, || {
+                serve_stream(stream, remote, app, &connection, IDLE_TIMEOUTS)
             })
             .await;
         });
@@ -260,14 +261,14 @@ async fn accept<T, F: Future<Output = std::io::Result<T>>>(
 
 async fn drain(tasks: TaskTracker) {
     tasks.close();
-    if tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await.is_err() {
+    if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
         tracing::warn!("timed out waiting for connections to close");
     }
 }
 
 /// A connection without a ticket needs no authentication.
-async fn serve_in_turn<F: Future<Output = Result<(), ConnectionError>>>(
-    ticket: Option<Ticket>,
+async fn serve_with_ticket<F: Future<Output = Result<(), ConnectionError>>>(
+    ticket: Option<QueueTicket>,
     connection: &Connection,
     serve: impl FnOnce() -> F,
 ) {
@@ -287,63 +288,63 @@ async fn serve_in_turn<F: Future<Output = Result<(), ConnectionError>>>(
 
 /// How the connections of a listener are served.
 #[derive(Clone)]
-pub(super) struct Port {
-    pub accepts: Accepts,
+pub(super) struct PortServer {
+    pub accepts: AcceptMode,
     pub app: axum::Router,
-    pub clients: usize,
-    pub patience: Patience,
+    pub max_clients: usize,
+    pub idle_timeouts: IdleTimeouts,
     /// Serves the connections that do not come from members. `None`: the runtime that accepts serves all.
-    pub client_threads: Option<Handle>,
+    pub client_runtime: Option<Handle>,
 }
 
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
-impl Port {
+impl PortServer {
     pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
         let tasks = TaskTracker::new();
-        let mut connections = Connections::new(self.clients);
+        let mut connections = Connections::new(self.max_clients);
         let refusal = Self {
-            app: over_limit(self.clients),
+            app: over_limit_router(self.max_clients),
             ..self.clone()
         };
-        let mut strangers = Strangers::new();
+        let mut auth_queue = AuthQueue::new();
         while let Some((stream, peer)) = accept(|| listener.accept(), &stop).await {
             let ticket = match self.accepts {
-                Accepts::Plain => None,
-                Accepts::Tls(_) | Accepts::Both(_) => match strangers.enqueue(peer.ip()) {
+                AcceptMode::Plain => None,
+                AcceptMode::Tls(_) | AcceptMode::Both(_) => match auth_queue.enqueue(peer.ip()) {
                     None => continue,
                     ticket => ticket,
                 },
             };
             let admitted = connections.admit(peer.ip(), &stop);
-            let (port, longest) = match admitted {
+            let (port, max_lifetime) = match admitted {
                 Some(_) => (self.clone(), Duration::MAX),
-                None => (refusal.clone(), REFUSE_WITHIN),
+                None => (refusal.clone(), REFUSAL_TIMEOUT),
             };
             let connection = admitted.unwrap_or_else(|| Arc::new(Connection::new(&stop)));
             tasks.spawn(async move {
-                let serve = || port.serve_on_its_threads(stream, peer, Arc::clone(&connection));
-                let _ = tokio::time::timeout(longest, serve_in_turn(ticket, &connection, serve)).await;
+                let serve = || port.dispatch_to_runtime(stream, peer, Arc::clone(&connection));
+                let _ = tokio::time::timeout(max_lifetime, serve_with_ticket(ticket, &connection, serve)).await;
             });
         }
         drain(tasks).await;
     }
 
-    async fn serve_on_its_threads(
+    async fn dispatch_to_runtime(
         self,
         mut stream: TcpStream,
         peer: SocketAddr,
         connection: Arc<Connection>,
     ) -> Result<(), ConnectionError> {
-        transport::tune(&stream);
-        let Some(client_threads) = self.client_threads.clone() else {
+        transport::set_socket_options(&stream);
+        let Some(client_runtime) = self.client_runtime.clone() else {
             return self.serve_connection(stream, peer, &connection).await;
         };
         let is_from_member = tokio::select! {
             biased;
             first = transport::is_from_member(&mut stream) => first?,
             () = connection.close.cancelled() => return Ok(()),
-            () = connection.is_left(self.patience) => return Ok(()),
+            () = connection.wait_idle_timeout(self.idle_timeouts) => return Ok(()),
         };
         if is_from_member {
             return self.serve_connection(stream, peer, &connection).await;
@@ -353,7 +354,7 @@ impl Port {
             self.serve_connection(TcpStream::from_std(stream)?, peer, &connection)
                 .await
         };
-        AbortOnDropHandle::new(client_threads.spawn(serving)).await?
+        AbortOnDropHandle::new(client_runtime.spawn(serving)).await?
     }
 
     /// Serves one connection to its end.
@@ -364,22 +365,25 @@ impl Port {
         connection: &Arc<Connection>,
     ) -> Result<(), ConnectionError> {
         let Self {
-            accepts, app, patience, ..
+            accepts,
+            app,
+            idle_timeouts,
+            ..
         } = self;
         // A peer that sends nothing must not keep a slot that is needed, nor delay a stop.
         let (stream, remote) = tokio::select! {
             biased;
-            secured = accepts.secure(stream, peer, connection.authenticated.clone()) => secured?,
+            secured = accepts.handshake(stream, peer, connection.authenticated.clone()) => secured?,
             () = connection.close.cancelled() => return Ok(()),
         };
         match stream {
-            Accepted::Plain(stream) => serve_stream(stream, remote, app, connection, patience).await,
-            Accepted::Tls(stream, tls) => tokio::select! {
-                served = serve_stream(*stream, remote, app, connection, patience) => served,
+            AcceptedStream::Plain(stream) => serve_stream(stream, remote, app, connection, idle_timeouts).await,
+            AcceptedStream::Tls(stream, tls) => tokio::select! {
+                served = serve_stream(*stream, remote, app, connection, idle_timeouts) => served,
                 () = async {
-                    accepts.replaced(&tls).await;
+                    accepts.wait_tls_replaced(&tls).await;
                     connection.close.cancel();
-                    tokio::time::sleep(REPLACED_WITHIN).await;
+                    tokio::time::sleep(TLS_RELOAD_GRACE).await;
                 } => Ok(()),
             },
         }
@@ -388,49 +392,50 @@ impl Port {
 
 async fn serve_stream(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    remote: Remote,
+    remote: PeerInfo,
     app: axum::Router,
     connection: &Arc<Connection>,
-    patience: Patience,
+    idle_timeouts: IdleTimeouts,
 ) -> Result<(), ConnectionError> {
     let peer = TcpConnectInfo {
         local_addr: remote.local,
         remote_addr: Some(remote.address),
     };
     let service = service_fn(|mut request: http::Request<Incoming>| {
-        let call = connection.call();
+        let call = connection.begin_call();
         request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(remote.clone());
         let answer = app.clone().oneshot(request);
-        async move { Ok::<_, Infallible>(answer.await?.map(|body| call.answer(body))) }
+        async move { Ok::<_, Infallible>(answer.await?.map(|body| call.track_body(body))) }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(CALLS_PER_CONNECTION)
+        .max_concurrent_streams(MAX_CONCURRENT_CALLS)
         .keep_alive_interval(Some(Duration::from_secs(10)))
         .keep_alive_timeout(Duration::from_secs(10));
-    let serving = builder.serve_connection_with_upgrades(TokioIo::new(Budgeted::new(stream, connection)), service);
+    let serving =
+        builder.serve_connection_with_upgrades(TokioIo::new(BudgetedStream::new(stream, connection)), service);
     tokio::pin!(serving);
     tokio::select! {
         ended = &mut serving => return ended,
         () = connection.close.cancelled() => {}
-        () = connection.is_left(patience) => {}
+        () = connection.wait_idle_timeout(idle_timeouts) => {}
     }
     serving.as_mut().graceful_shutdown();
     tokio::select! {
         ended = serving => ended,
         // A call that arrived at the last moment is still handled. A peer that does not respond is not waited for.
         () = async {
-            tokio::time::sleep(LEAVE_WITHIN).await;
-            connection.is_left(Patience { first: LEAVE_WITHIN, next: LEAVE_WITHIN }).await;
+            tokio::time::sleep(CLOSE_TIMEOUT).await;
+            connection.wait_idle_timeout(IdleTimeouts { before_first_call: CLOSE_TIMEOUT, between_calls: CLOSE_TIMEOUT }).await;
         } => Ok(()),
     }
 }
 
 /// The routes for a client over the limit: every call gets an error that states the limit.
-fn over_limit(limit: usize) -> axum::Router {
+fn over_limit_router(limit: usize) -> axum::Router {
     axum::Router::new().fallback(move || async move {
         let error = crate::kv::KvError::TooMany { what: "clients", limit };
         crate::wire::status_from_error(&error).into_http::<axum::body::Body>()

@@ -10,16 +10,16 @@ use prost::Message;
 
 use super::FEATURE_LEVEL;
 use super::base::BaseError;
-use super::boundary::{Boundary, Settings};
+use super::boundary::{ClusterMeta, EntryBoundary};
 use super::row::Row;
-use super::window::Window;
-use crate::kv::{Key, KvError, Op, OpResult, Revision, Txn, TxnAnswer, prefix_end};
+use super::window::HistoryWindow;
+use crate::kv::{Key, KvError, Op, OpResult, Revision, Txn, TxnResult, prefix_end};
 use crate::proto;
-use crate::types::{Answer, LogId, StoredMembership};
+use crate::types::{CommandResult, LogId, StoredMembership};
 use crate::wire;
 
 /// How many allotted member ids are kept for repeated requests.
-const ALLOTTED_KEPT: usize = 64;
+const MAX_ALLOCATED_IDS: usize = 64;
 /// The number of keys that a prefix delete reads at a time.
 const DELETE_CHUNK: usize = 512;
 
@@ -33,7 +33,7 @@ pub enum ApplyError {
         "the cluster uses feature level {level}, this version supports up to {FEATURE_LEVEL}: \
          upgrade this member"
     )]
-    TooOld { level: u32 },
+    UnsupportedFeatureLevel { level: u32 },
 }
 
 /// Refuses commands that this version cannot apply. Called before they are added to the log, where they could not be
@@ -61,10 +61,14 @@ pub fn check_commands(commands: &[proto::Command]) -> Result<(), KvError> {
 
 /// Applies a batch of commands as one entry. An unknown command changes nothing. The member must not stop for it: the
 /// command is committed, so this member would stop at every start, and so would all others.
-pub fn apply_commands(window: &mut Window, at: LogId, commands: Bytes) -> Result<Vec<Answer>, ApplyError> {
+pub fn apply_commands(
+    window: &mut HistoryWindow,
+    at: LogId,
+    commands: Bytes,
+) -> Result<Vec<CommandResult>, ApplyError> {
     let unknown = |reason: String| {
         tracing::error!(index = at.index, %reason, "skipped a log command that this version does not support");
-        Answer::Unknown
+        CommandResult::Unknown
     };
     let mut tip = window.tip().clone();
     let mut answers = Vec::new();
@@ -72,22 +76,22 @@ pub fn apply_commands(window: &mut Window, at: LogId, commands: Bytes) -> Result
         answers.push(unknown(error.to_string()));
         proto::CommandBatch::default()
     });
-    tip.note_progress(batch.progress);
+    tip.merge_progress(batch.progress);
     for command in batch.commands {
         use proto::command::Command;
         // Other members may already know what this version would skip.
         let level = tip.settings.feature_level;
         if level > FEATURE_LEVEL {
-            return Err(ApplyError::TooOld { level });
+            return Err(ApplyError::UnsupportedFeatureLevel { level });
         }
         answers.push(match command.command {
             Some(Command::Txn(txn)) => match wire::txn_from_command(txn) {
-                Ok(txn) => Answer::Txn(apply_txn(window, &mut tip, &txn)?),
+                Ok(txn) => CommandResult::Txn(apply_txn(window, &mut tip, &txn)?),
                 Err(error) => unknown(error.to_string()),
             },
-            Some(Command::AllotMember(allot)) => allot_member(&mut tip, allot.request_id),
+            Some(Command::AllotMember(allot)) => allocate_member_id(&mut tip, allot.request_id),
             Some(Command::SetLevel(set)) => set_level(&mut tip, set.level),
-            Some(Command::Found(found)) => found_cluster(&mut tip, found),
+            Some(Command::Found(found)) => init_cluster(&mut tip, found),
             None => unknown("unknown command type".to_owned()),
         });
     }
@@ -97,14 +101,14 @@ pub fn apply_commands(window: &mut Window, at: LogId, commands: Bytes) -> Result
 }
 
 /// Applies an empty entry, which only marks a new term.
-pub fn apply_blank(window: &mut Window, at: LogId) {
+pub fn apply_blank(window: &mut HistoryWindow, at: LogId) {
     let mut tip = window.tip().clone();
     tip.applied = Some(at);
     window.close_entry(tip);
 }
 
 /// Applies a change of membership.
-pub fn apply_membership(window: &mut Window, at: LogId, membership: StoredMembership) {
+pub fn apply_membership(window: &mut HistoryWindow, at: LogId, membership: StoredMembership) {
     let mut tip = window.tip().clone();
     let settings = Arc::make_mut(&mut tip.settings);
     settings.next_member_id = membership
@@ -114,27 +118,27 @@ pub fn apply_membership(window: &mut Window, at: LogId, membership: StoredMember
         .unwrap_or(0)
         .max(settings.next_member_id);
     settings.membership = membership;
-    tip.keep_progress_of_voters();
+    tip.retain_voter_progress();
     tip.applied = Some(at);
     window.close_entry(tip);
 }
 
 /// The effect of the transaction so far on one key.
 #[derive(Debug)]
-struct Touched {
+struct KeyChange {
     before: Option<Row>,
-    now: Option<Row>,
+    after: Option<Row>,
     /// The transaction deleted the key: a later put creates it anew.
-    reborn: bool,
+    was_deleted: bool,
 }
 
-struct Running<'a> {
-    window: &'a Window,
+struct TxnExecutor<'a> {
+    window: &'a HistoryWindow,
     revision: Revision,
-    touched: BTreeMap<Key, Touched>,
+    touched: BTreeMap<Key, KeyChange>,
 }
 
-fn apply_txn(window: &mut Window, tip: &mut Boundary, txn: &Txn) -> Result<TxnAnswer, BaseError> {
+fn apply_txn(window: &mut HistoryWindow, tip: &mut EntryBoundary, txn: &Txn) -> Result<TxnResult, BaseError> {
     let mut succeeded = true;
     for compare in &txn.compares {
         let stored = window
@@ -146,55 +150,55 @@ fn apply_txn(window: &mut Window, tip: &mut Boundary, txn: &Txn) -> Result<TxnAn
         }
     }
     let branch = if succeeded { &txn.success } else { &txn.failure };
-    let mut running = Running {
+    let mut executor = TxnExecutor {
         window,
         revision: window.revision() + 1,
         touched: BTreeMap::new(),
     };
     let mut results = Vec::with_capacity(branch.len());
     for op in branch {
-        results.push(running.run(op)?);
+        results.push(executor.run(op)?);
     }
-    let changes = running.into_changes(tip);
+    let changes = executor.into_changes(tip);
     if !changes.is_empty() {
         tip.revision += 1;
         window.push(tip.revision, changes);
     }
-    Ok(TxnAnswer {
+    Ok(TxnResult {
         succeeded,
         revision: tip.revision,
         results,
     })
 }
 
-impl Running<'_> {
+impl TxnExecutor<'_> {
     fn run(&mut self, op: &Op) -> Result<OpResult, BaseError> {
         match op {
             Op::Put { key, value } => {
                 self.put(key, value)?;
-                Ok(OpResult::Touched(1))
+                Ok(OpResult::Affected(1))
             }
-            Op::Delete { key } => Ok(OpResult::Touched(u64::from(self.delete(key)?))),
-            Op::DeletePrefix { prefix } => Ok(OpResult::Touched(self.delete_prefix(prefix)?)),
+            Op::Delete { key } => Ok(OpResult::Affected(u64::from(self.delete(key)?))),
+            Op::DeletePrefix { prefix } => Ok(OpResult::Affected(self.delete_prefix(prefix)?)),
             Op::Get { key } => {
                 let row = match self.touched.get(key) {
-                    Some(touched) => touched.now.clone(),
+                    Some(touched) => touched.after.clone(),
                     None => self.window.get(key)?,
                 };
-                Ok(OpResult::Got(row.map(|row| row.into_key_value(key.clone()))))
+                Ok(OpResult::Read(row.map(|row| row.into_key_value(key.clone()))))
             }
         }
     }
 
-    fn touch(&mut self, key: &Key) -> Result<&mut Touched, BaseError> {
+    fn touch(&mut self, key: &Key) -> Result<&mut KeyChange, BaseError> {
         match self.touched.entry(key.clone()) {
             Entry::Occupied(touched) => Ok(touched.into_mut()),
             Entry::Vacant(untouched) => {
                 let before = self.window.get(key)?;
-                Ok(untouched.insert(Touched {
-                    now: before.clone(),
+                Ok(untouched.insert(KeyChange {
+                    after: before.clone(),
                     before,
-                    reborn: false,
+                    was_deleted: false,
                 }))
             }
         }
@@ -204,10 +208,10 @@ impl Running<'_> {
         let revision = self.revision;
         let touched = self.touch(key)?;
         let (create_revision, version) = match &touched.before {
-            Some(before) if !touched.reborn => (before.create_revision, before.version + 1),
+            Some(before) if !touched.was_deleted => (before.create_revision, before.version + 1),
             _ => (revision, 1),
         };
-        touched.now = Some(Row {
+        touched.after = Some(Row {
             create_revision,
             mod_revision: revision,
             version,
@@ -219,13 +223,13 @@ impl Running<'_> {
     /// Deletes a key. Returns whether it existed.
     fn delete(&mut self, key: &Key) -> Result<bool, BaseError> {
         let touched = self.touch(key)?;
-        touched.reborn = true;
-        Ok(touched.now.take().is_some())
+        touched.was_deleted = true;
+        Ok(touched.after.take().is_some())
     }
 
     fn delete_prefix(&mut self, prefix: &Key) -> Result<u64, BaseError> {
         let end = prefix_end(prefix);
-        let mut doomed: Vec<Key> = self
+        let mut to_delete: Vec<Key> = self
             .touched
             .range(prefix.clone()..)
             .take_while(|(key, _)| key.starts_with(prefix))
@@ -236,72 +240,76 @@ impl Running<'_> {
             let (rows, more) = self
                 .window
                 .scan(prefix, &after, end.as_deref(), Revision::MAX, DELETE_CHUNK)?;
-            doomed.extend(rows.into_iter().map(|(key, _)| key));
+            to_delete.extend(rows.into_iter().map(|(key, _)| key));
             match more {
                 Some(last) => after = last,
                 None => break,
             }
         }
         let mut deleted = 0;
-        for key in doomed {
+        for key in to_delete {
             deleted += u64::from(self.delete(&key)?);
         }
         Ok(deleted)
     }
 
     /// Returns the changed rows and updates the totals.
-    fn into_changes(self, tip: &mut Boundary) -> Vec<(Key, Option<Row>)> {
+    fn into_changes(self, tip: &mut EntryBoundary) -> Vec<(Key, Option<Row>)> {
         let mut changes = Vec::with_capacity(self.touched.len());
         for (key, touched) in self.touched {
             // Every put creates a row with the new revision, so an equal row means that the key was only deleted and
             // did not exist before.
-            if touched.now == touched.before {
+            if touched.after == touched.before {
                 continue;
             }
             if let Some(before) = &touched.before {
                 tip.digest.remove(&key, before);
                 tip.keys -= 1;
             }
-            if let Some(now) = &touched.now {
+            if let Some(now) = &touched.after {
                 tip.digest.add(&key, now);
                 tip.keys += 1;
             }
-            changes.push((key, touched.now));
+            changes.push((key, touched.after));
         }
         changes
     }
 }
 
-fn allot_member(tip: &mut Boundary, request_id: String) -> Answer {
+fn allocate_member_id(tip: &mut EntryBoundary, request_id: String) -> CommandResult {
     let settings = Arc::make_mut(&mut tip.settings);
-    if let Some((_, id)) = settings.allotted.iter().find(|(request, _)| *request == request_id) {
-        return Answer::MemberId(*id);
+    if let Some((_, id)) = settings
+        .allocated_ids
+        .iter()
+        .find(|(request, _)| *request == request_id)
+    {
+        return CommandResult::MemberId(*id);
     }
     let id = settings.next_member_id.max(1);
     settings.next_member_id = id + 1;
-    settings.allotted.push_back((request_id, id));
-    if settings.allotted.len() > ALLOTTED_KEPT {
-        settings.allotted.pop_front();
+    settings.allocated_ids.push_back((request_id, id));
+    if settings.allocated_ids.len() > MAX_ALLOCATED_IDS {
+        settings.allocated_ids.pop_front();
     }
-    Answer::MemberId(id)
+    CommandResult::MemberId(id)
 }
 
-fn set_level(tip: &mut Boundary, level: u32) -> Answer {
+fn set_level(tip: &mut EntryBoundary, level: u32) -> CommandResult {
     let current = tip.settings.feature_level;
     if level < current {
-        return Answer::Refused(format!("the feature level is {current} and cannot be lowered"));
+        return CommandResult::Refused(format!("the feature level is {current} and cannot be lowered"));
     }
     Arc::make_mut(&mut tip.settings).feature_level = level;
-    Answer::Level(level)
+    CommandResult::FeatureLevel(level)
 }
 
-fn found_cluster(tip: &mut Boundary, found: proto::Found) -> Answer {
+fn init_cluster(tip: &mut EntryBoundary, found: proto::Found) -> CommandResult {
     if !tip.settings.cluster_id.is_empty() {
-        return Answer::Refused("the cluster is already initialized".to_owned());
+        return CommandResult::Refused("the cluster is already initialized".to_owned());
     }
-    let settings: &mut Settings = Arc::make_mut(&mut tip.settings);
+    let settings: &mut ClusterMeta = Arc::make_mut(&mut tip.settings);
     settings.cluster_id = found.cluster_id;
     settings.feature_level = found.level;
     settings.next_member_id = settings.next_member_id.max(2);
-    Answer::Level(found.level)
+    CommandResult::FeatureLevel(found.level)
 }

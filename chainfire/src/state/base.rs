@@ -1,7 +1,7 @@
 //! The base: a sled tree with one row per key as of one log id, and a metadata record that names this id.
 //!
 //! sled does not sync its writes to the disk (its flush is `sync_file_range`), so after a power failure the tree may be
-//! older, torn or unreadable. The member does not depend on it: [`Base::verify`] reads every row at the start, and a
+//! older, torn or unreadable. The member does not depend on it: [`BaseTree::verify`] reads every row at the start, and a
 //! base whose rows do not match its record is replaced by one that is built from the last snapshot file and the log.
 //! The checksums of sled cover later reads.
 
@@ -15,18 +15,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message;
 
-use super::row::{Digest, Row};
+use super::row::{Row, StateDigest};
 use crate::proto;
 
 const TREE: &str = "rows";
 /// The prefix of all row keys, so that none equals the key of the metadata record.
-const ROW: u8 = b'r';
-const META: &[u8] = b"m";
+const ROW_PREFIX: u8 = b'r';
+const META_KEY: &[u8] = b"m";
 /// The maximum size of sled's cache. sled uses no more than the rows need. It reads an uncached row in up to ten parts.
 const CACHE_BYTES: u64 = 512 << 20;
 /// sled closes its file on its own thread, a moment after the last user of a tree is gone.
-const CLOSED_WITHIN: Duration = Duration::from_secs(10);
-const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum BaseError {
@@ -35,7 +35,7 @@ pub enum BaseError {
     #[error("the state tree contains invalid data: {0}")]
     Undecodable(#[from] prost::DecodeError),
     #[error("state integrity check failed: {found} rows found, {expected} recorded{detail}")]
-    Digest {
+    DigestMismatch {
         found: u64,
         expected: u64,
         detail: &'static str,
@@ -46,13 +46,13 @@ pub enum BaseError {
 pub type RowChange = (Bytes, Option<Row>);
 
 #[derive(Debug)]
-pub struct Base {
+pub struct BaseTree {
     // Must be dropped before the database.
     tree: sled::Tree,
     _db: sled::Db,
 }
 
-impl Base {
+impl BaseTree {
     /// Opens the base in a directory, or creates an empty one.
     pub fn open(directory: &Path) -> Result<Self, BaseError> {
         remove_unfinished_sled_snapshots(directory);
@@ -61,7 +61,7 @@ impl Base {
             .cache_capacity(CACHE_BYTES)
             // sled's own flusher would delay a shutdown while it sleeps. Our flusher replaces it.
             .flush_every_ms(None);
-        let deadline = Instant::now() + CLOSED_WITHIN;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         let db = loop {
             match config.open() {
                 Err(error) if is_still_open(&error) && Instant::now() < deadline => pause(),
@@ -75,11 +75,11 @@ impl Base {
     /// Reads every row, compares their digest with the record, and returns the record. This takes about 0.2 s for
     /// 100,000 keys.
     pub fn verify(&self) -> Result<proto::StateMeta, BaseError> {
-        let meta = match self.tree.get(META)? {
+        let meta = match self.tree.get(META_KEY)? {
             None => proto::StateMeta::default(),
             Some(bytes) => proto::StateMeta::decode(&bytes[..])?,
         };
-        let mut digest = Digest::default();
+        let mut digest = StateDigest::default();
         let mut found = 0;
         for row in self.scan(b"", b"", None) {
             let (key, row) = row?;
@@ -87,7 +87,7 @@ impl Base {
             found += 1;
         }
         let expected = meta.keys;
-        let differs = |detail| BaseError::Digest {
+        let differs = |detail| BaseError::DigestMismatch {
             found,
             expected,
             detail,
@@ -95,7 +95,7 @@ impl Base {
         if found != expected {
             return Err(differs(""));
         }
-        if Digest::from_bytes(&meta.digest) != Some(digest) {
+        if StateDigest::from_bytes(&meta.digest) != Some(digest) {
             return Err(differs(", and their content differs"));
         }
         Ok(meta)
@@ -120,7 +120,7 @@ impl Base {
         } else {
             Bound::Excluded(row_key(after))
         };
-        let high = Bound::Excluded(end.map_or_else(|| vec![ROW + 1], row_key));
+        let high = Bound::Excluded(end.map_or_else(|| vec![ROW_PREFIX + 1], row_key));
         self.tree.range::<Vec<u8>, _>((low, high)).map(|item| {
             let (key, bytes) = item?;
             let row = Row::decode(Bytes::copy_from_slice(&bytes))?;
@@ -138,7 +138,7 @@ impl Base {
             }
         }
         if let Some(meta) = meta {
-            batch.insert(META, meta.encode_to_vec());
+            batch.insert(META_KEY, meta.encode_to_vec());
         }
         Ok(self.tree.apply_batch(batch)?)
     }
@@ -150,7 +150,7 @@ impl Base {
 }
 
 fn row_key(key: &[u8]) -> Vec<u8> {
-    [&[ROW], key].concat()
+    [&[ROW_PREFIX], key].concat()
 }
 
 /// Whether sled has not closed the file yet. No other process can have it open, because the parent directory is locked.
@@ -163,7 +163,7 @@ fn is_still_open(error: &sled::Error) -> bool {
     reason = "opening blocks anyhow; bounded by its deadline"
 )]
 fn pause() {
-    std::thread::sleep(OPEN_AGAIN_AFTER);
+    std::thread::sleep(OPEN_RETRY_INTERVAL);
 }
 
 /// Deletes unfinished snapshots of sled: it refuses to open if a crash left one behind.

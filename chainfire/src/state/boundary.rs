@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::row::Digest;
+use super::row::StateDigest;
 use crate::codec;
 use crate::kv::Revision;
 use crate::proto;
@@ -11,46 +11,46 @@ use crate::types::{LogId, MemberId, StoredMembership};
 
 /// The rarely changing part of a state, shared between boundaries.
 #[derive(Debug, Clone, Default)]
-pub struct Settings {
+pub struct ClusterMeta {
     pub cluster_id: String,
     pub feature_level: u32,
     pub next_member_id: u64,
     /// The most recently allotted member ids, by request.
-    pub allotted: VecDeque<(String, u64)>,
+    pub allocated_ids: VecDeque<(String, u64)>,
     pub membership: StoredMembership,
 }
 
 /// The metadata of a state after a whole entry.
 #[derive(Debug, Clone, Default)]
-pub struct Boundary {
+pub struct EntryBoundary {
     pub applied: Option<LogId>,
     pub revision: Revision,
     pub keys: u64,
-    pub digest: Digest,
-    pub settings: Arc<Settings>,
+    pub digest: StateDigest,
+    pub settings: Arc<ClusterMeta>,
     /// How far each voter had synced the log at least, according to the records in the log.
     pub progress: Arc<[(MemberId, LogId)]>,
 }
 
-impl Boundary {
+impl EntryBoundary {
     /// Merges the sync positions of members that an entry reports. A new leader knows less than its predecessor.
-    pub fn note_progress(&mut self, told: Vec<proto::Progress>) {
-        if told.is_empty() {
+    pub fn merge_progress(&mut self, reported: Vec<proto::Progress>) {
+        if reported.is_empty() {
             return;
         }
         let mut known: BTreeMap<MemberId, LogId> = self.progress.iter().copied().collect();
-        for proto::Progress { member, synced } in told {
+        for proto::Progress { member, synced } in reported {
             let synced = synced.map(LogId::from).unwrap_or_default();
             let known = known.entry(member).or_insert(synced);
             *known = synced.max(*known);
         }
         self.progress = known.into_iter().collect();
-        self.keep_progress_of_voters();
+        self.retain_voter_progress();
     }
 
     /// Drops the positions of members without a vote, since they cannot cause lost data. With two voters no position is
     /// needed either, because the other voter has everything that was ever acknowledged.
-    pub fn keep_progress_of_voters(&mut self) {
+    pub fn retain_voter_progress(&mut self) {
         let voters: BTreeSet<MemberId> = self.settings.membership.voter_ids().collect();
         let counts = |(member, _): &(MemberId, LogId)| voters.len() > 2 && voters.contains(member);
         if !self.progress.iter().all(counts) {
@@ -70,7 +70,7 @@ impl Boundary {
             digest: self.digest.to_bytes(),
             allotted: self
                 .settings
-                .allotted
+                .allocated_ids
                 .iter()
                 .map(|(request_id, member_id)| proto::Allotted {
                     request_id: request_id.clone(),
@@ -101,15 +101,15 @@ impl Boundary {
             applied: meta.applied.map(LogId::from),
             revision: meta.revision,
             keys: meta.keys,
-            digest: Digest::from_bytes(&meta.digest).ok_or(codec::CodecError::Missing {
+            digest: StateDigest::from_bytes(&meta.digest).ok_or(codec::CodecError::Missing {
                 message: "a state record",
                 field: "16-byte digest",
             })?,
-            settings: Arc::new(Settings {
+            settings: Arc::new(ClusterMeta {
                 cluster_id: meta.cluster_id,
                 feature_level: meta.feature_level,
                 next_member_id: meta.next_member_id,
-                allotted: meta.allotted.into_iter().map(|a| (a.request_id, a.member_id)).collect(),
+                allocated_ids: meta.allotted.into_iter().map(|a| (a.request_id, a.member_id)).collect(),
                 membership,
             }),
             progress,

@@ -11,20 +11,22 @@ use parking_lot::Mutex;
 use super::apply::{self, ApplyError};
 use super::open::{self, StateDirectory};
 use super::persist::{FlushLimits, Flusher};
-use super::read::State;
+use super::read::AppliedState;
 use super::snapshot::{SnapshotError, SnapshotFile, SnapshotStore};
 use crate::log::SyncGate;
 use crate::metrics::StateMetrics;
 use crate::proto;
-use crate::types::{Answer, Answers, Entry, LogId, MemberId, Peer, StorageError, StoredMembership, TypeConfig};
+use crate::types::{
+    CommandResult, CommandResults, Entry, LogId, MemberId, Peer, StorageError, StoredMembership, TypeConfig,
+};
 
 /// How long the applier may wait for the flusher before the member stops.
-const FLUSH_DEADLINE: Duration = Duration::from_secs(30);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The only writer of a member's window. openraft passes it the committed entries in order.
 #[derive(Debug)]
 pub struct StateMachine {
-    state: State,
+    state: AppliedState,
     snapshots: SnapshotStore,
     directory: StateDirectory,
     current: Arc<Mutex<Option<SnapshotFile>>>,
@@ -36,14 +38,14 @@ pub struct StateMachine {
 
 impl StateMachine {
     pub(super) fn new(
-        state: State,
+        state: AppliedState,
         snapshots: SnapshotStore,
         directory: StateDirectory,
         current: Option<SnapshotFile>,
         flush_limits: FlushLimits,
         metrics: Arc<StateMetrics>,
     ) -> std::io::Result<Self> {
-        state.note_snapshot(current.as_ref().map_or(0, |file| file.bytes));
+        state.set_snapshot_bytes(current.as_ref().map_or(0, |file| file.bytes));
         let flusher = Flusher::spawn(state.clone(), flush_limits)?;
         Ok(Self {
             state,
@@ -58,11 +60,11 @@ impl StateMachine {
     }
 
     /// Delays entries until this member's log has synced them.
-    pub fn behind(self, gate: SyncGate) -> Self {
+    pub fn with_sync_gate(self, gate: SyncGate) -> Self {
         Self { gate, ..self }
     }
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> AppliedState {
         self.state.clone()
     }
 
@@ -70,38 +72,38 @@ impl StateMachine {
         self.snapshots.clone()
     }
 
-    fn apply_entry(&self, entry: Entry) -> Result<Answers, ApplyError> {
+    fn apply_entry(&self, entry: Entry) -> Result<CommandResults, ApplyError> {
         let at = entry.log_id;
         let mut window = self.state.window_mut();
         match entry.payload {
             EntryPayload::Normal(commands) => apply::apply_commands(&mut window, at, commands.0),
             EntryPayload::Blank => {
                 apply::apply_blank(&mut window, at);
-                Ok(Answers::new())
+                Ok(CommandResults::new())
             }
             EntryPayload::Membership(membership) => {
                 apply::apply_membership(&mut window, at, StoredMembership::new(Some(at), membership));
-                Ok(Answers::new())
+                Ok(CommandResults::new())
             }
         }
     }
 
     /// Pauses the applier while the flusher is far behind.
-    async fn wait_for_room(&self) -> Result<(), StorageError> {
+    async fn wait_for_capacity(&self) -> Result<(), StorageError> {
         let begun = tokio::time::Instant::now();
         loop {
             let flushed = self.state.flushed().notified();
             let bytes = self.state.window_bytes();
-            if bytes > self.flush_limits.begin_bytes {
-                self.state.flush_wanted().notify_one();
+            if bytes > self.flush_limits.high_water_bytes {
+                self.state.flush_requested().notify_one();
             }
             if let Some(reason) = self.state.damage() {
                 return Err(write_error(&std::io::Error::other(reason)));
             }
-            if bytes <= self.flush_limits.stop_bytes {
+            if bytes <= self.flush_limits.stall_bytes {
                 return Ok(());
             }
-            if begun.elapsed() > FLUSH_DEADLINE {
+            if begun.elapsed() > FLUSH_TIMEOUT {
                 return Err(write_error(&std::io::Error::other(
                     "flushing the state timed out after 30 s",
                 )));
@@ -120,7 +122,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((boundary.applied, boundary.settings.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Answers>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<CommandResults>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -132,14 +134,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let answer = self.apply_entry(entry).map_err(|error| {
                 tracing::error!(%error, index = at.index, "failed to apply an entry");
                 if let ApplyError::Base(error) = &error {
-                    self.state.damaged(error);
+                    self.state.mark_damaged(error);
                 }
                 StorageError::from(StorageIOError::apply(at, AnyError::new(&error)))
             })?;
-            let unknown = answer.iter().filter(|answer| matches!(answer, Answer::Unknown));
+            let unknown = answer.iter().filter(|answer| matches!(answer, CommandResult::Unknown));
             self.metrics.commands_unknown.inc_by(unknown.count() as u64);
             self.state.publish();
-            self.wait_for_room().await?;
+            self.wait_for_capacity().await?;
             answers.push(answer);
         }
         Ok(answers)
@@ -158,7 +160,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Snapshots are received as files without this method. A caller gets a snapshot of the current state to
         // overwrite.
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
-        tokio::task::spawn_blocking(move || snapshots.create_unnamed(&state))
+        tokio::task::spawn_blocking(move || snapshots.create_unlinked(&state))
             .await
             .map_err(|error| write_error(&std::io::Error::other(error)))?
             .map(Box::new)
@@ -179,9 +181,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (base, tip, generation) = loaded.map_err(|error| snapshot_error(meta, &error))?;
         self.state.window_mut().replace(base, tip);
         self.state.publish_replaced();
-        self.directory.remove_others(generation);
+        self.directory.remove_other_generations(generation);
         self.snapshots.keep_only(&snapshot);
-        self.state.note_snapshot(snapshot.bytes);
+        self.state.set_snapshot_bytes(snapshot.bytes);
         self.current.lock().replace(*snapshot);
         self.metrics.snapshots_installed.inc();
         Ok(())
@@ -199,7 +201,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// Takes a snapshot while entries are applied.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
-    state: State,
+    state: AppliedState,
     snapshots: SnapshotStore,
     current: Arc<Mutex<Option<SnapshotFile>>>,
     metrics: Arc<StateMetrics>,
@@ -217,13 +219,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         self.metrics.snapshot_seconds.observe(begun.elapsed().as_secs_f64());
         self.metrics.snapshots_built.inc();
         self.snapshots.keep_only(&file);
-        self.state.note_snapshot(file.bytes);
+        self.state.set_snapshot_bytes(file.bytes);
         self.current.lock().replace(file.clone());
         to_snapshot(file)
     }
 }
 
-fn write_snapshot(state: &State, snapshots: &SnapshotStore) -> Result<SnapshotFile, SnapshotError> {
+fn write_snapshot(state: &AppliedState, snapshots: &SnapshotStore) -> Result<SnapshotFile, SnapshotError> {
     let pinned = state.pin(0)?;
     let rows = pinned.rows().map(|row| row.map_err(SnapshotError::from));
     snapshots.create(pinned.boundary().to_meta(), rows)

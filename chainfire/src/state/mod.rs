@@ -33,15 +33,15 @@ mod snapshot;
 mod watch;
 mod window;
 
-pub use crate::types::Answer;
+pub use crate::types::CommandResult;
 pub use apply::check_commands;
 #[cfg(test)]
-pub use boundary::Boundary;
+pub use boundary::EntryBoundary;
 pub use machine::{StateMachine, encode_commands};
-pub use open::{LogExtent, OpenReport, Opened, StateError, StateOptions, open};
+pub use open::{LogExtent, OpenReport, OpenedState, StateError, StateOptions, open};
 pub use persist::FlushLimits;
-pub use read::{Applied, Pinned, State};
-pub use row::{Digest, Row};
+pub use read::{AppliedPosition, AppliedState, PinnedRevision};
+pub use row::{Row, StateDigest};
 pub use snapshot::{SnapshotError, SnapshotFile, SnapshotReader, SnapshotStore, write_file as write_snapshot_file};
 
 /// The highest feature level that this version supports. A cluster raises its own level once every member supports it.

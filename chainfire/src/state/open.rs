@@ -13,23 +13,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::base::{Base, BaseError};
-use super::boundary::Boundary;
+use super::base::{BaseError, BaseTree};
+use super::boundary::EntryBoundary;
 use super::machine::StateMachine;
 use super::persist::FlushLimits;
-use super::read::State;
+use super::read::AppliedState;
 use super::snapshot::{SnapshotError, SnapshotFile, SnapshotReader, SnapshotStore};
-use super::window::Window;
+use super::window::HistoryWindow;
 use crate::codec::CodecError;
 use crate::files;
-use crate::kv::Limits;
+use crate::kv::KvLimits;
 use crate::metrics::StateMetrics;
 use crate::types::LogId;
 
 /// The number of rows per batch while a snapshot is loaded.
-const LOAD_ROWS: usize = 1024;
+const LOAD_BATCH_ROWS: usize = 1024;
 /// How many damaged bases are kept for inspection.
-const KEPT_DAMAGED: usize = 2;
+const MAX_DAMAGED_BASES: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
@@ -63,7 +63,7 @@ impl StateError {
 #[derive(Debug, Clone)]
 pub struct StateOptions {
     pub directory: PathBuf,
-    pub limits: Limits,
+    pub limits: KvLimits,
     pub flush: FlushLimits,
 }
 
@@ -78,7 +78,7 @@ pub struct LogExtent {
 /// The condition of the stored state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpenReport {
-    Sound,
+    Intact,
     /// The base was unusable and has been rebuilt.
     Rebuilt {
         reason: String,
@@ -86,16 +86,16 @@ pub enum OpenReport {
 }
 
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedState {
     pub machine: StateMachine,
-    pub state: State,
+    pub state: AppliedState,
     pub report: OpenReport,
     /// The log id of the newest snapshot. It was committed.
-    pub snapshot_at: Option<LogId>,
+    pub snapshot_log_id: Option<LogId>,
 }
 
 /// Opens the state in a directory, together with its log.
-pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) -> Result<Opened, StateError> {
+pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) -> Result<OpenedState, StateError> {
     let directory = StateDirectory::open(&options.directory.join("state"))?;
     let snapshots = SnapshotStore::open(&options.directory.join("snapshots"))?;
     let (newest, damaged) = snapshots.newest();
@@ -112,9 +112,9 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
         Ok(_) if newest.as_ref().is_some_and(|file| file.last_log_id() > log.last) => {
             let reason = "a snapshot is newer than the log".to_owned();
             let rebuilt = rebuild(&directory, newest.as_ref(), log.purged, &reason)?;
-            (rebuilt, OpenReport::Sound)
+            (rebuilt, OpenReport::Intact)
         }
-        Ok(sound) => (sound, OpenReport::Sound),
+        Ok(sound) => (sound, OpenReport::Intact),
         Err(error) if error.is_disk_full() => return Err(error),
         Err(error) => {
             let reason = error.to_string();
@@ -125,8 +125,8 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
     };
     // A snapshot from before the purged part of the log is useless for other members.
     let current = newest.filter(|file| file.last_log_id() >= log.purged);
-    let snapshot_at = current.as_ref().and_then(SnapshotFile::last_log_id);
-    let state = State::new(Window::new(base, tip), options.limits);
+    let snapshot_log_id = current.as_ref().and_then(SnapshotFile::last_log_id);
+    let state = AppliedState::new(HistoryWindow::new(base, tip), options.limits);
     let machine =
         StateMachine::new(state.clone(), snapshots, directory, current, options.flush, metrics).map_err(|source| {
             StateError::Io {
@@ -134,25 +134,25 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
                 source,
             }
         })?;
-    Ok(Opened {
+    Ok(OpenedState {
         machine,
         state,
         report,
-        snapshot_at,
+        snapshot_log_id,
     })
 }
 
-fn open_base(directory: &StateDirectory, purged: Option<LogId>) -> Result<(Arc<Base>, Boundary), StateError> {
+fn open_base(directory: &StateDirectory, purged: Option<LogId>) -> Result<(Arc<BaseTree>, EntryBoundary), StateError> {
     let generation = directory.current()?;
-    let base = Base::open(&directory.generation(generation))?;
+    let base = BaseTree::open(&directory.generation_path(generation))?;
     let meta = base.verify()?;
-    let tip = Boundary::from_meta(meta)?;
+    let tip = EntryBoundary::from_meta(meta)?;
     if tip.applied < purged {
         return Err(StateError::NeedsReseed {
             reason: "the state is older than the first log entry".to_owned(),
         });
     }
-    directory.remove_others(generation);
+    directory.remove_other_generations(generation);
     Ok((Arc::new(base), tip))
 }
 
@@ -161,8 +161,8 @@ fn rebuild(
     newest: Option<&SnapshotFile>,
     purged: Option<LogId>,
     reason: &str,
-) -> Result<(Arc<Base>, Boundary), StateError> {
-    directory.set_aside_current()?;
+) -> Result<(Arc<BaseTree>, EntryBoundary), StateError> {
+    directory.quarantine_generations()?;
     match newest {
         Some(file) if file.last_log_id() >= purged => {
             let (base, tip, _) = load_base(directory, file)?;
@@ -170,9 +170,9 @@ fn rebuild(
         }
         _ if purged.is_none() => {
             let generation = directory.next_generation()?;
-            let base = Base::open(&directory.generation(generation))?;
+            let base = BaseTree::open(&directory.generation_path(generation))?;
             directory.set_current(generation)?;
-            Ok((Arc::new(base), Boundary::default()))
+            Ok((Arc::new(base), EntryBoundary::default()))
         }
         _ => Err(StateError::NeedsReseed {
             reason: reason.to_owned(),
@@ -181,14 +181,17 @@ fn rebuild(
 }
 
 /// Creates a new base from a snapshot and makes it the current one.
-pub fn load_base(directory: &StateDirectory, file: &SnapshotFile) -> Result<(Arc<Base>, Boundary, u64), StateError> {
+pub fn load_base(
+    directory: &StateDirectory,
+    file: &SnapshotFile,
+) -> Result<(Arc<BaseTree>, EntryBoundary, u64), StateError> {
     let generation = directory.next_generation()?;
-    let base = Base::open(&directory.generation(generation))?;
+    let base = BaseTree::open(&directory.generation_path(generation))?;
     let mut reader = SnapshotReader::open(&file.path)?;
-    let mut rows = Vec::with_capacity(LOAD_ROWS);
+    let mut rows = Vec::with_capacity(LOAD_BATCH_ROWS);
     while let Some((key, row)) = reader.next_row()? {
         rows.push((key, Some(row)));
-        if rows.len() == LOAD_ROWS {
+        if rows.len() == LOAD_BATCH_ROWS {
             base.write(&rows, None)?;
             rows.clear();
         }
@@ -196,7 +199,7 @@ pub fn load_base(directory: &StateDirectory, file: &SnapshotFile) -> Result<(Arc
     // The base becomes valid only with its metadata record.
     base.write(&rows, Some(reader.meta()))?;
     base.flush()?;
-    let tip = Boundary::from_meta(reader.into_meta())?;
+    let tip = EntryBoundary::from_meta(reader.into_meta())?;
     directory.set_current(generation)?;
     Ok((Arc::new(base), tip, generation))
 }
@@ -210,11 +213,11 @@ pub struct StateDirectory {
 impl StateDirectory {
     fn open(root: &Path) -> Result<Self, StateError> {
         let directory = Self { root: root.to_owned() };
-        std::fs::create_dir_all(root).map_err(|source| directory.io(source))?;
+        std::fs::create_dir_all(root).map_err(|source| directory.io_error(source))?;
         Ok(directory)
     }
 
-    fn generation(&self, generation: u64) -> PathBuf {
+    fn generation_path(&self, generation: u64) -> PathBuf {
         self.root.join(format!("gen-{generation}"))
     }
 
@@ -233,13 +236,13 @@ impl StateDirectory {
                     reason: "the CURRENT file is missing".to_owned(),
                 })
             }
-            Err(error) => Err(self.io(error)),
+            Err(error) => Err(self.io_error(error)),
         }
     }
 
     fn set_current(&self, generation: u64) -> Result<(), StateError> {
         files::replace(&self.root.join("CURRENT"), format!("{generation}\n").as_bytes())
-            .map_err(|source| self.io(source))
+            .map_err(|source| self.io_error(source))
     }
 
     /// A generation number that has not been used here.
@@ -250,27 +253,30 @@ impl StateDirectory {
     }
 
     /// Deletes the bases that are not in use, which an interrupted load left behind.
-    pub fn remove_others(&self, keep: u64) {
+    pub fn remove_other_generations(&self, keep: u64) {
         for generation in self.generations() {
             if generation != keep {
                 // If this fails, the next call deletes the rest.
-                let _ = std::fs::remove_dir_all(self.generation(generation));
+                let _ = std::fs::remove_dir_all(self.generation_path(generation));
             }
         }
     }
 
-    fn set_aside_current(&self) -> Result<(), StateError> {
+    fn quarantine_generations(&self) -> Result<(), StateError> {
         let generations = self.generations();
         for generation in &generations {
-            let from = self.generation(*generation);
+            let from = self.generation_path(*generation);
             let to = self
                 .root
                 .join(format!("damaged-{}-{generation}", files::unix_seconds()));
-            std::fs::rename(&from, &to).map_err(|source| self.io(source))?;
+            std::fs::rename(&from, &to).map_err(|source| self.io_error(source))?;
         }
-        let mut damaged: Vec<PathBuf> = self.entries().filter(|path| named(path, "damaged-")).collect();
+        let mut damaged: Vec<PathBuf> = self
+            .entries()
+            .filter(|path| has_name_prefix(path, "damaged-"))
+            .collect();
         damaged.sort();
-        for path in damaged.iter().rev().skip(KEPT_DAMAGED) {
+        for path in damaged.iter().rev().skip(MAX_DAMAGED_BASES) {
             let _ = std::fs::remove_dir_all(path);
         }
         Ok(())
@@ -290,7 +296,7 @@ impl StateDirectory {
             .map(|entry| entry.path())
     }
 
-    fn io(&self, source: io::Error) -> StateError {
+    fn io_error(&self, source: io::Error) -> StateError {
         StateError::Io {
             path: self.root.clone(),
             source,
@@ -298,7 +304,7 @@ impl StateDirectory {
     }
 }
 
-fn named(path: &Path, prefix: &str) -> bool {
+fn has_name_prefix(path: &Path, prefix: &str) -> bool {
     path.file_name()
         .is_some_and(|name| name.to_string_lossy().starts_with(prefix))
 }

@@ -7,23 +7,23 @@ use std::thread::JoinHandle;
 
 use tokio_util::sync::CancellationToken;
 
-use super::read::State;
+use super::read::AppliedState;
 
-/// Flushing begins when the window exceeds `begin_bytes` and ends when it is below `end_bytes`.
+/// Flushing begins when the window exceeds `high_water_bytes` and ends when it is below `low_water_bytes`.
 #[derive(Debug, Clone, Copy)]
 pub struct FlushLimits {
-    pub begin_bytes: usize,
-    pub end_bytes: usize,
+    pub high_water_bytes: usize,
+    pub low_water_bytes: usize,
     /// The applier waits while the window is larger than this.
-    pub stop_bytes: usize,
+    pub stall_bytes: usize,
 }
 
 impl Default for FlushLimits {
     fn default() -> Self {
         Self {
-            begin_bytes: 8 << 20,
-            end_bytes: 7 << 20,
-            stop_bytes: 64 << 20,
+            high_water_bytes: 8 << 20,
+            low_water_bytes: 7 << 20,
+            stall_bytes: 64 << 20,
         }
     }
 }
@@ -39,7 +39,7 @@ pub struct Flusher {
 }
 
 impl Flusher {
-    pub fn spawn(state: State, limits: FlushLimits) -> std::io::Result<Self> {
+    pub fn spawn(state: AppliedState, limits: FlushLimits) -> std::io::Result<Self> {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
@@ -62,7 +62,7 @@ impl Drop for Flusher {
     }
 }
 
-fn run(state: &State, limits: FlushLimits, stop: &CancellationToken) {
+fn run(state: &AppliedState, limits: FlushLimits, stop: &CancellationToken) {
     let runtime = match tokio::runtime::Builder::new_current_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -71,18 +71,18 @@ fn run(state: &State, limits: FlushLimits, stop: &CancellationToken) {
         }
     };
     while !stop.is_cancelled() {
-        if state.window_bytes() > limits.begin_bytes {
-            drain(state, limits.end_bytes, stop);
-            hand_to_the_system(state);
+        if state.window_bytes() > limits.high_water_bytes {
+            drain(state, limits.low_water_bytes, stop);
+            flush_to_kernel(state);
         }
-        if state.window_bytes() > limits.begin_bytes && state.damage().is_none() {
+        if state.window_bytes() > limits.high_water_bytes && state.damage().is_none() {
             // A pin blocks the flush. The end of the pin or the next entry wakes this thread.
             tracing::debug!("history is held by a reader");
         }
         runtime.block_on(async {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = state.flush_wanted().notified() => {}
+                () = state.flush_requested().notified() => {}
             }
         });
     }
@@ -90,21 +90,21 @@ fn run(state: &State, limits: FlushLimits, stop: &CancellationToken) {
 
 /// Flushes the buffers of sled to the kernel. Otherwise a crash of the process would lose them, and their entries would
 /// have to be applied again.
-fn hand_to_the_system(state: &State) {
+fn flush_to_kernel(state: &AppliedState) {
     let base = std::sync::Arc::clone(state.window().base());
     if let Err(error) = base.flush() {
-        state.damaged(&error);
+        state.mark_damaged(&error);
     }
 }
 
-fn drain(state: &State, end_bytes: usize, stop: &CancellationToken) {
-    while state.window_bytes() > end_bytes && !stop.is_cancelled() {
-        let Some(flush) = state.window_mut().begin_flush(STEP_ROWS, end_bytes) else {
+fn drain(state: &AppliedState, low_water_bytes: usize, stop: &CancellationToken) {
+    while state.window_bytes() > low_water_bytes && !stop.is_cancelled() {
+        let Some(flush) = state.window_mut().begin_flush(STEP_ROWS, low_water_bytes) else {
             return;
         };
         if let Err(error) = flush.base.write(&flush.rows, Some(&flush.target.to_meta())) {
             tracing::error!(%error, "failed to persist the applied state");
-            state.damaged(&error);
+            state.mark_damaged(&error);
             state.flushed().notify_waiters();
             return;
         }
@@ -114,7 +114,7 @@ fn drain(state: &State, end_bytes: usize, stop: &CancellationToken) {
 }
 
 #[cfg(test)]
-impl State {
+impl AppliedState {
     /// Drops the history below a revision, as the flusher does when the window is full.
     pub fn compact(&self, revision: crate::kv::Revision) -> Result<(), crate::kv::KvError> {
         if revision < self.floor() {
@@ -128,7 +128,7 @@ impl State {
             flush
                 .base
                 .write(&flush.rows, Some(&flush.target.to_meta()))
-                .map_err(|error| self.damaged(&error))?;
+                .map_err(|error| self.mark_damaged(&error))?;
             self.window_mut().finish_flush(&flush);
         }
     }

@@ -8,11 +8,11 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch as channel};
 
 use super::base::BaseError;
-use super::boundary::Boundary;
+use super::boundary::EntryBoundary;
 use super::row::Row;
-use super::watch::{self, Hub};
-use super::window::{ScanChunk, Window};
-use crate::kv::{GetAnswer, Key, KvError, Limits, RangeAnswer, RangeQuery, Revision, WatchStream, prefix_end};
+use super::watch::{self, WatchHub};
+use super::window::{HistoryWindow, ScanChunk};
+use crate::kv::{GetResult, Key, KvError, KvLimits, RangePage, RangeQuery, Revision, WatchStream, prefix_end};
 use crate::types::{LogId, MemberId};
 
 /// The number of keys that a scan visits before it releases the lock for the applier.
@@ -20,42 +20,42 @@ const SCAN_CHUNK: usize = 256;
 
 /// The last position that this member has applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Applied {
+pub struct AppliedPosition {
     pub index: u64,
     pub revision: Revision,
 }
 
 /// A member's applied state. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct State {
-    shared: Arc<Shared>,
+pub struct AppliedState {
+    shared: Arc<StateInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    window: RwLock<Window>,
-    hub: Hub,
-    applied: channel::Sender<Applied>,
-    limits: Limits,
-    /// `flush_wanted` wakes the flusher, `flushed` the tasks that wait for it.
-    flush_wanted: Notify,
+struct StateInner {
+    window: RwLock<HistoryWindow>,
+    hub: WatchHub,
+    applied: channel::Sender<AppliedPosition>,
+    limits: KvLimits,
+    /// `flush_requested` wakes the flusher, `flushed` the tasks that wait for it.
+    flush_requested: Notify,
     flushed: Notify,
     damage: Mutex<Option<String>>,
     snapshot_bytes: AtomicU64,
 }
 
-impl State {
-    pub(super) fn new(window: Window, limits: Limits) -> Self {
-        let (applied, _) = channel::channel(applied_of(window.tip()));
-        let hub = Hub::default();
-        hub.replaced(window.revision());
+impl AppliedState {
+    pub(super) fn new(window: HistoryWindow, limits: KvLimits) -> Self {
+        let (applied, _) = channel::channel(applied_position(window.tip()));
+        let hub = WatchHub::default();
+        hub.notify_replaced(window.revision());
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(StateInner {
                 window: RwLock::new(window),
                 hub,
                 applied,
                 limits,
-                flush_wanted: Notify::new(),
+                flush_requested: Notify::new(),
                 flushed: Notify::new(),
                 damage: Mutex::new(None),
                 snapshot_bytes: AtomicU64::new(0),
@@ -63,27 +63,27 @@ impl State {
         }
     }
 
-    pub fn limits(&self) -> &Limits {
+    pub fn limits(&self) -> &KvLimits {
         &self.shared.limits
     }
 
     /// Reads the current row of one key.
-    pub fn get(&self, key: &Key) -> Result<GetAnswer, KvError> {
+    pub fn get(&self, key: &Key) -> Result<GetResult, KvError> {
         let window = self.window();
-        let row = window.get(key).map_err(|error| self.damaged(&error))?;
-        Ok(GetAnswer {
+        let row = window.get(key).map_err(|error| self.mark_damaged(&error))?;
+        Ok(GetResult {
             revision: window.revision(),
             kv: row.map(|row| row.into_key_value(key.clone())),
         })
     }
 
     /// Reads one page.
-    pub fn range(&self, query: &RangeQuery) -> Result<RangeAnswer, KvError> {
+    pub fn range(&self, query: &RangeQuery) -> Result<RangePage, KvError> {
         let limits = &self.shared.limits;
         let limit = limits.check_range(query)?;
         let pinned = self.pin(query.revision)?;
         let end = prefix_end(&query.prefix);
-        let mut answer = RangeAnswer {
+        let mut answer = RangePage {
             revision: pinned.revision(),
             kvs: Vec::new(),
             more: false,
@@ -91,8 +91,8 @@ impl State {
         let mut bytes = 0;
         let mut after = query.after.clone();
         loop {
-            let wanted = (limit + 1 - answer.kvs.len()).min(SCAN_CHUNK);
-            let (rows, more) = pinned.scan(&query.prefix, &after, end.as_deref(), wanted)?;
+            let chunk_size = (limit + 1 - answer.kvs.len()).min(SCAN_CHUNK);
+            let (rows, more) = pinned.scan(&query.prefix, &after, end.as_deref(), chunk_size)?;
             for (key, row) in rows {
                 bytes += key.len() + if query.keys_only { 0 } else { row.value.len() };
                 if answer.kvs.len() == limit || (bytes > limits.page_bytes && !answer.kvs.is_empty()) {
@@ -119,29 +119,29 @@ impl State {
     }
 
     /// Waits until this member has applied a log index.
-    pub async fn wait_applied(&self, index: u64, at_most: Duration) -> Result<(), KvError> {
+    pub async fn wait_applied(&self, index: u64, timeout: Duration) -> Result<(), KvError> {
         let mut applied = self.shared.applied.subscribe();
         let reached = applied.wait_for(|applied| applied.index >= index);
-        match tokio::time::timeout(at_most, reached).await {
+        match tokio::time::timeout(timeout, reached).await {
             Ok(_) => Ok(()),
             Err(_) => Err(KvError::Timeout {
-                waited_ms: u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX),
+                waited_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
                 reason: format!("this member has not applied index {index} yet"),
             }),
         }
     }
 
-    pub fn applied(&self) -> channel::Receiver<Applied> {
+    pub fn applied(&self) -> channel::Receiver<AppliedPosition> {
         self.shared.applied.subscribe()
     }
 
     /// The state after the last applied entry.
-    pub fn boundary(&self) -> Boundary {
+    pub fn boundary(&self) -> EntryBoundary {
         self.window().tip().clone()
     }
 
     /// The position that a member had synced, according to the log. The member must still have it.
-    pub fn must_have(&self, member: MemberId) -> Option<LogId> {
+    pub fn recorded_sync_position(&self, member: MemberId) -> Option<LogId> {
         let window = self.window();
         let known = window.tip().progress.iter().find(|(known, _)| *known == member);
         known.map(|(_, synced)| *synced)
@@ -160,7 +160,7 @@ impl State {
         self.window().bytes()
     }
 
-    pub fn watches(&self) -> usize {
+    pub fn watch_count(&self) -> usize {
         self.shared.hub.count()
     }
 
@@ -179,29 +179,29 @@ impl State {
         self.shared.snapshot_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_snapshot(&self, bytes: u64) {
+    pub(super) fn set_snapshot_bytes(&self, bytes: u64) {
         self.shared.snapshot_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Keeps a revision (0: the current one) readable until the guard is dropped.
-    pub fn pin(&self, revision: Revision) -> Result<Pinned, KvError> {
+    pub fn pin(&self, revision: Revision) -> Result<PinnedRevision, KvError> {
         let mut window = self.window_mut();
         let current = window.revision();
         if revision > current {
             return Err(KvError::FutureRevision {
-                asked: revision,
+                requested: revision,
                 current,
             });
         }
         let at = if revision == 0 { current } else { revision };
         if at < window.floor() {
             return Err(KvError::Compacted {
-                asked: at,
+                requested: at,
                 compacted: window.floor(),
             });
         }
         window.pin(at);
-        Ok(Pinned {
+        Ok(PinnedRevision {
             boundary: window.tip().clone(),
             revision: at,
             generation: window.generation(),
@@ -209,20 +209,20 @@ impl State {
         })
     }
 
-    pub(super) fn window(&self) -> RwLockReadGuard<'_, Window> {
+    pub(super) fn window(&self) -> RwLockReadGuard<'_, HistoryWindow> {
         self.shared.window.read()
     }
 
-    pub(super) fn window_mut(&self) -> RwLockWriteGuard<'_, Window> {
+    pub(super) fn window_mut(&self) -> RwLockWriteGuard<'_, HistoryWindow> {
         self.shared.window.write()
     }
 
-    pub(super) fn hub(&self) -> &Hub {
+    pub(super) fn hub(&self) -> &WatchHub {
         &self.shared.hub
     }
 
-    pub(super) fn flush_wanted(&self) -> &Notify {
-        &self.shared.flush_wanted
+    pub(super) fn flush_requested(&self) -> &Notify {
+        &self.shared.flush_requested
     }
 
     pub(super) fn flushed(&self) -> &Notify {
@@ -234,27 +234,27 @@ impl State {
         let applied = {
             let window = self.window();
             self.shared.hub.publish(&window, window.revision());
-            applied_of(window.tip())
+            applied_position(window.tip())
         };
         self.shared.applied.send_replace(applied);
     }
 
     pub(super) fn publish_replaced(&self) {
-        let applied = applied_of(self.window().tip());
-        self.shared.hub.replaced(applied.revision);
+        let applied = applied_position(self.window().tip());
+        self.shared.hub.notify_replaced(applied.revision);
         self.shared.applied.send_replace(applied);
     }
 
     /// Records that the stored state cannot be trusted. The member's supervisor reacts to it.
-    pub(super) fn damaged(&self, error: &BaseError) -> KvError {
+    pub(super) fn mark_damaged(&self, error: &BaseError) -> KvError {
         let reason = error.to_string();
         self.shared.damage.lock().get_or_insert_with(|| reason.clone());
         KvError::Unavailable { reason }
     }
 }
 
-fn applied_of(tip: &Boundary) -> Applied {
-    Applied {
+fn applied_position(tip: &EntryBoundary) -> AppliedPosition {
+    AppliedPosition {
         index: tip.applied.map_or(0, |id| id.index),
         revision: tip.revision,
     }
@@ -262,36 +262,36 @@ fn applied_of(tip: &Boundary) -> Applied {
 
 /// A revision that stays readable.
 #[derive(Debug)]
-pub struct Pinned {
-    state: State,
+pub struct PinnedRevision {
+    state: AppliedState,
     revision: Revision,
     generation: u64,
-    boundary: Boundary,
+    boundary: EntryBoundary,
 }
 
-impl Pinned {
+impl PinnedRevision {
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
     /// The metadata at the time of pinning. It matches the rows at [`revision`](Self::revision) if the current revision
     /// was pinned.
-    pub fn boundary(&self) -> &Boundary {
+    pub fn boundary(&self) -> &EntryBoundary {
         &self.boundary
     }
 
-    /// Rows at the pinned revision: see [`Window::scan`].
+    /// Rows at the pinned revision: see [`HistoryWindow::scan`].
     pub fn scan(&self, prefix: &[u8], after: &[u8], end: Option<&[u8]>, limit: usize) -> Result<ScanChunk, KvError> {
         let window = self.state.window();
         if window.generation() != self.generation {
             return Err(KvError::Compacted {
-                asked: self.revision,
+                requested: self.revision,
                 compacted: window.floor(),
             });
         }
         window
             .scan(prefix, after, end, self.revision, limit)
-            .map_err(|error| self.state.damaged(&error))
+            .map_err(|error| self.state.mark_damaged(&error))
     }
 
     /// Every row at the pinned revision, in order.
@@ -315,7 +315,7 @@ impl Pinned {
     }
 }
 
-impl Drop for Pinned {
+impl Drop for PinnedRevision {
     fn drop(&mut self) {
         let mut window = self.state.window_mut();
         if window.generation() == self.generation {

@@ -50,9 +50,9 @@ impl Row {
 
 /// A checksum over all rows, independent of their order: any lost, added or altered row changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Digest(u128);
+pub struct StateDigest(u128);
 
-impl Digest {
+impl StateDigest {
     pub fn add(&mut self, key: &[u8], row: &Row) {
         self.0 = self.0.wrapping_add(row_hash(key, row));
     }
@@ -102,23 +102,23 @@ mod tests {
 
     #[test]
     fn a_digest_does_not_depend_on_order_and_forgets_what_is_removed() {
-        let mut forth = Digest::default();
+        let mut forth = StateDigest::default();
         forth.add(b"a", &row("x", 1));
         forth.add(b"b", &row("y", 2));
-        let mut back = Digest::default();
+        let mut back = StateDigest::default();
         back.add(b"b", &row("y", 2));
         back.add(b"c", &row("z", 3));
         back.add(b"a", &row("x", 1));
         assert_ne!(forth, back);
         back.remove(b"c", &row("z", 3));
         assert_eq!(forth, back);
-        assert_eq!(Digest::from_bytes(&back.to_bytes()), Some(back));
+        assert_eq!(StateDigest::from_bytes(&back.to_bytes()), Some(back));
     }
 
     #[test]
     fn a_digest_tells_keys_from_values_and_revisions_apart() {
         let digest = |key: &[u8], row: Row| {
-            let mut digest = Digest::default();
+            let mut digest = StateDigest::default();
             digest.add(key, &row);
             digest
         };

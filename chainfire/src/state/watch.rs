@@ -12,28 +12,28 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::read::State;
-use super::window::Window;
+use super::read::AppliedState;
+use super::window::HistoryWindow;
 use crate::kv::{Event, Key, KvError, Revision, WatchBatch, WatchStream};
 
 /// The size limits of a batch. It ends at the next whole revision.
 const BATCH_EVENTS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// How often an idle watch gets a bookmark with its position.
-const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The registry of all watchers.
 #[derive(Debug, Default)]
-pub struct Hub {
-    inner: Mutex<Registry>,
+pub struct WatchHub {
+    inner: Mutex<WatchRegistry>,
     closed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct Registry {
+struct WatchRegistry {
     by_prefix: HashMap<Key, Vec<Arc<Watcher>>>,
     /// The number of distinct prefixes of each length. A key is looked up by these lengths.
-    lengths: BTreeMap<usize, usize>,
+    prefix_lengths: BTreeMap<usize, usize>,
     count: usize,
     /// The newest revision that watchers have been notified of.
     published: Revision,
@@ -43,13 +43,13 @@ struct Registry {
 struct Watcher {
     prefix: Key,
     /// The first matching revision that was published but not read.
-    unread: Mutex<Option<Revision>>,
+    first_unread: Mutex<Option<Revision>>,
     wake: Notify,
 }
 
-impl Hub {
+impl WatchHub {
     /// Notifies watchers of the revisions up to `tip`. Only the applier calls this, after the window has them.
-    pub fn publish(&self, window: &Window, tip: Revision) {
+    pub fn publish(&self, window: &HistoryWindow, tip: Revision) {
         let mut registry = self.inner.lock();
         let from = registry.published + 1;
         registry.published = tip;
@@ -58,12 +58,16 @@ impl Hub {
         }
         for revision in from..=tip {
             for key in window.changed_keys(revision) {
-                for length in registry.lengths.keys().take_while(|length| **length <= key.len()) {
+                for length in registry
+                    .prefix_lengths
+                    .keys()
+                    .take_while(|length| **length <= key.len())
+                {
                     let Some(watchers) = registry.by_prefix.get(&key[..*length]) else {
                         continue;
                     };
                     for watcher in watchers {
-                        watcher.unread.lock().get_or_insert(revision);
+                        watcher.first_unread.lock().get_or_insert(revision);
                         watcher.wake.notify_one();
                     }
                 }
@@ -72,13 +76,13 @@ impl Hub {
     }
 
     /// Wakes all watchers after the whole state was replaced, so that each one checks whether it can continue.
-    pub fn replaced(&self, tip: Revision) {
+    pub fn notify_replaced(&self, tip: Revision) {
         let mut registry = self.inner.lock();
         let first_missed = registry.published + 1;
         registry.published = tip;
         for watcher in registry.by_prefix.values().flatten() {
             if first_missed <= tip {
-                watcher.unread.lock().get_or_insert(first_missed);
+                watcher.first_unread.lock().get_or_insert(first_missed);
             }
             watcher.wake.notify_one();
         }
@@ -107,7 +111,7 @@ impl Hub {
         let watchers = registry.by_prefix.entry(watcher.prefix.clone()).or_default();
         watchers.push(Arc::clone(watcher));
         if watchers.len() == 1 {
-            *registry.lengths.entry(watcher.prefix.len()).or_default() += 1;
+            *registry.prefix_lengths.entry(watcher.prefix.len()).or_default() += 1;
         }
         Ok(published)
     }
@@ -121,10 +125,10 @@ impl Hub {
         if watchers.is_empty() {
             registry.by_prefix.remove(&watcher.prefix);
             let length = watcher.prefix.len();
-            if let Some(count) = registry.lengths.get_mut(&length) {
+            if let Some(count) = registry.prefix_lengths.get_mut(&length) {
                 *count -= 1;
                 if *count == 0 {
-                    registry.lengths.remove(&length);
+                    registry.prefix_lengths.remove(&length);
                 }
             }
         }
@@ -133,8 +137,8 @@ impl Hub {
 }
 
 /// The state of one watch, owned by its stream.
-struct Cursor {
-    state: State,
+struct WatchCursor {
+    state: AppliedState,
     watcher: Arc<Watcher>,
     /// All changes below this revision have been delivered.
     next: Revision,
@@ -142,23 +146,23 @@ struct Cursor {
     failed: bool,
 }
 
-impl Drop for Cursor {
+impl Drop for WatchCursor {
     fn drop(&mut self) {
         self.state.hub().unregister(&self.watcher);
     }
 }
 
 /// Starts a watch: see [`Kv::watch`](crate::kv::Kv::watch).
-pub fn watch(state: State, prefix: Key, from: Revision, limit: usize) -> Result<WatchStream, KvError> {
+pub fn watch(state: AppliedState, prefix: Key, from: Revision, limit: usize) -> Result<WatchStream, KvError> {
     let watcher = Arc::new(Watcher {
         prefix,
         // The watcher must look up the changes from before its registration. A revision that does not exist yet is
         // simply not found.
-        unread: Mutex::new(Some(from).filter(|from| *from != 0)),
+        first_unread: Mutex::new(Some(from).filter(|from| *from != 0)),
         wake: Notify::new(),
     });
     let published = state.hub().register(&watcher, limit)?;
-    let cursor = Cursor {
+    let cursor = WatchCursor {
         next: if from == 0 { published + 1 } else { from },
         state,
         watcher,
@@ -169,13 +173,13 @@ pub fn watch(state: State, prefix: Key, from: Revision, limit: usize) -> Result<
         let window = cursor.state.window();
         if from != 0 && from <= window.floor() {
             return Err(KvError::Compacted {
-                asked: from,
+                requested: from,
                 compacted: window.floor(),
             });
         }
         if from > window.revision() + 1 {
             return Err(KvError::FutureRevision {
-                asked: from,
+                requested: from,
                 current: window.revision(),
             });
         }
@@ -186,7 +190,7 @@ pub fn watch(state: State, prefix: Key, from: Revision, limit: usize) -> Result<
     })))
 }
 
-impl Cursor {
+impl WatchCursor {
     async fn next_batch(&mut self) -> Option<Result<WatchBatch, KvError>> {
         if self.failed {
             return None;
@@ -199,7 +203,7 @@ impl Cursor {
             if self.state.hub().closed.load(Ordering::Acquire) {
                 return None;
             }
-            let unread = self.watcher.unread.lock().take();
+            let unread = self.watcher.first_unread.lock().take();
             match unread {
                 Some(unread) => match self.read_from(unread.max(self.next)) {
                     Ok(batch) if batch.events.is_empty() => {}
@@ -210,7 +214,7 @@ impl Cursor {
                     }
                 },
                 None => {
-                    let woken = tokio::time::timeout(BOOKMARK_EVERY, self.watcher.wake.notified()).await;
+                    let woken = tokio::time::timeout(BOOKMARK_INTERVAL, self.watcher.wake.notified()).await;
                     if woken.is_err() && self.advance() {
                         return Some(Ok(self.bookmark()));
                     }
@@ -229,7 +233,7 @@ impl Cursor {
     /// Moves past everything that was published, if nothing is unread.
     fn advance(&mut self) -> bool {
         let registry = self.state.hub().inner.lock();
-        if self.watcher.unread.lock().is_some() {
+        if self.watcher.first_unread.lock().is_some() {
             return false;
         }
         self.next = self.next.max(registry.published + 1);
@@ -260,7 +264,7 @@ impl Cursor {
             }
         }
         if revision <= window.revision() {
-            self.watcher.unread.lock().replace(revision);
+            self.watcher.first_unread.lock().replace(revision);
         }
         self.next = revision;
         Ok(WatchBatch {

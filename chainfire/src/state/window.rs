@@ -2,14 +2,14 @@
 //!
 //! It is plain data under one lock with three writers: the applier adds new entries, the flusher drops the oldest ones
 //! that the base now holds, and an installed snapshot replaces everything. Every revision after the floor has exactly
-//! one [`Change`], so a revision is found by subtraction.
+//! one [`RevisionChange`], so a revision is found by subtraction.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::base::{Base, BaseError, RowChange};
-use super::boundary::Boundary;
+use super::base::{BaseError, BaseTree, RowChange};
+use super::boundary::EntryBoundary;
 use super::row::Row;
 use crate::kv::{Event, EventKind, Key, KeyValue, Revision};
 
@@ -17,11 +17,11 @@ use crate::kv::{Event, EventKind, Key, KeyValue, Revision};
 const CHANGE_OVERHEAD_BYTES: usize = 256;
 
 /// A flush takes at most about this many revisions, however few keys they touch.
-const STEP_CHANGES: u64 = 2048;
+const MAX_STEP_REVISIONS: u64 = 2048;
 
 /// The keys that one revision changed, in order.
 #[derive(Debug)]
-struct Change {
+struct RevisionChange {
     keys: Box<[Key]>,
     bytes: usize,
 }
@@ -30,18 +30,18 @@ struct Change {
 pub type ScanChunk = (Vec<(Key, Row)>, Option<Key>);
 
 /// The state of a key at a revision; `None`: deleted.
-type Version = (Revision, Option<Row>);
+type RowVersion = (Revision, Option<Row>);
 
 #[derive(Debug)]
-pub struct Window {
-    base: Arc<Base>,
+pub struct HistoryWindow {
+    base: Arc<BaseTree>,
     floor: Revision,
     /// A flush up to this revision has begun. Below it, the base may already be newer.
     flushing_to: Revision,
-    tip: Boundary,
-    versions: BTreeMap<Key, Vec<Version>>,
-    changes: VecDeque<Change>,
-    boundaries: VecDeque<Boundary>,
+    tip: EntryBoundary,
+    versions: BTreeMap<Key, Vec<RowVersion>>,
+    changes: VecDeque<RevisionChange>,
+    boundaries: VecDeque<EntryBoundary>,
     bytes: usize,
     pins: BTreeMap<Revision, usize>,
     generation: u64,
@@ -49,15 +49,15 @@ pub struct Window {
 
 /// One step that moves the oldest entries to the base.
 #[derive(Debug)]
-pub struct Flush {
-    pub base: Arc<Base>,
+pub struct FlushStep {
+    pub base: Arc<BaseTree>,
     pub rows: Vec<RowChange>,
-    pub target: Boundary,
+    pub target: EntryBoundary,
 }
 
-impl Window {
+impl HistoryWindow {
     /// An empty window over a base whose state is `tip`.
-    pub fn new(base: Arc<Base>, tip: Boundary) -> Self {
+    pub fn new(base: Arc<BaseTree>, tip: EntryBoundary) -> Self {
         Self {
             base,
             floor: tip.revision,
@@ -74,7 +74,7 @@ impl Window {
 
     /// Replaces the whole state by another base, whose state is `tip`. Existing pins become invalid, which their
     /// holders detect.
-    pub fn replace(&mut self, base: Arc<Base>, tip: Boundary) {
+    pub fn replace(&mut self, base: Arc<BaseTree>, tip: EntryBoundary) {
         let generation = self.generation + 1;
         *self = Self {
             generation,
@@ -87,7 +87,7 @@ impl Window {
         self.generation
     }
 
-    pub fn tip(&self) -> &Boundary {
+    pub fn tip(&self) -> &EntryBoundary {
         &self.tip
     }
 
@@ -104,7 +104,7 @@ impl Window {
         self.bytes
     }
 
-    pub fn base(&self) -> &Arc<Base> {
+    pub fn base(&self) -> &Arc<BaseTree> {
         &self.base
     }
 
@@ -129,7 +129,7 @@ impl Window {
             versions.push((revision, row));
             keys.push(key);
         }
-        self.changes.push_back(Change {
+        self.changes.push_back(RevisionChange {
             keys: keys.into(),
             bytes,
         });
@@ -139,7 +139,7 @@ impl Window {
 
     /// Completes an entry. Between two calls the window is not at a boundary. No reader sees this, since the applier
     /// holds the lock.
-    pub fn close_entry(&mut self, tip: Boundary) {
+    pub fn close_entry(&mut self, tip: EntryBoundary) {
         debug_assert_eq!(tip.revision, self.tip.revision);
         if self.boundaries.back().is_some_and(|last| last.revision == tip.revision) {
             self.boundaries.pop_back();
@@ -149,7 +149,7 @@ impl Window {
     }
 
     /// The keys of one revision, if it is in the window.
-    fn change(&self, revision: Revision) -> Option<&Change> {
+    fn change(&self, revision: Revision) -> Option<&RevisionChange> {
         let offset = revision.checked_sub(self.first_revision())?;
         self.changes.get(usize::try_from(offset).ok()?)
     }
@@ -252,14 +252,14 @@ impl Window {
     /// Begins to move the oldest whole entries to the base: about `max_rows` distinct keys, nothing above a pin, and
     /// only as much as leaves `keep_bytes` of history, because watchers may lag that far behind. `None` if nothing may
     /// be moved.
-    pub fn begin_flush(&mut self, max_rows: usize, keep_bytes: usize) -> Option<Flush> {
+    pub fn begin_flush(&mut self, max_rows: usize, keep_bytes: usize) -> Option<FlushStep> {
         let ceiling = self.pins.keys().next().copied().unwrap_or(Revision::MAX);
         let mut left_bytes = self.bytes;
         let mut keys = BTreeSet::new();
         let mut target = None;
         let mut next = self.first_revision();
         for (index, boundary) in self.boundaries.iter().enumerate() {
-            let enough = keys.len() >= max_rows || next - self.first_revision() >= STEP_CHANGES;
+            let enough = keys.len() >= max_rows || next - self.first_revision() >= MAX_STEP_REVISIONS;
             if boundary.revision > ceiling || enough || left_bytes <= keep_bytes {
                 break;
             }
@@ -279,7 +279,7 @@ impl Window {
         let rows = rows.collect();
         let target = self.boundaries.drain(..=index).next_back()?;
         self.flushing_to = revision;
-        Some(Flush {
+        Some(FlushStep {
             base: Arc::clone(&self.base),
             rows,
             target,
@@ -287,7 +287,7 @@ impl Window {
     }
 
     /// Drops the entries that the base now holds.
-    pub fn finish_flush(&mut self, flush: &Flush) {
+    pub fn finish_flush(&mut self, flush: &FlushStep) {
         if !Arc::ptr_eq(&self.base, &flush.base) {
             // A snapshot was installed in the meantime. The flushed rows belong to the previous base.
             return;

@@ -2,7 +2,7 @@
 //!
 //! This is a storage format: every version must still be able to read what earlier versions wrote.
 
-use crate::kv::{Compare, CompareTarget, KeyValue, KvError, Op, OpResult, Txn, TxnAnswer};
+use crate::kv::{Compare, CompareTarget, KeyValue, KvError, Op, OpResult, Txn, TxnResult};
 use crate::proto;
 
 use super::kv::{malformed, relation_from_number, relation_to_number, translate_all};
@@ -26,20 +26,20 @@ pub fn txn_from_command(command: proto::TxnCommand) -> Result<Txn, KvError> {
 }
 
 /// Encodes the leader's answer to a member that forwarded a transaction.
-pub fn answer_to_ref(answer: TxnAnswer) -> proto::TxnResponseRef {
+pub fn encode_txn_response(answer: TxnResult) -> proto::TxnResponseRef {
     proto::TxnResponseRef {
         succeeded: answer.succeeded,
         revision: answer.revision,
-        results: answer.results.into_iter().map(result_to_ref).collect(),
+        results: answer.results.into_iter().map(encode_op_result).collect(),
     }
 }
 
 /// Decodes the answer of a leader.
-pub fn answer_from_ref(answer: proto::TxnResponseRef) -> Result<TxnAnswer, KvError> {
-    Ok(TxnAnswer {
+pub fn decode_txn_response(answer: proto::TxnResponseRef) -> Result<TxnResult, KvError> {
+    Ok(TxnResult {
         succeeded: answer.succeeded,
         revision: answer.revision,
-        results: translate_all("results", answer.results, result_from_ref)?,
+        results: translate_all("results", answer.results, decode_op_result)?,
     })
 }
 
@@ -99,13 +99,13 @@ fn op_from_command(command: proto::OpCommand) -> Result<Op, KvError> {
     }
 }
 
-fn result_to_ref(result: OpResult) -> proto::TxnResultRef {
+fn encode_op_result(result: OpResult) -> proto::TxnResultRef {
     use proto::txn_result_ref::Result as Message;
     proto::TxnResultRef {
         result: Some(match result {
-            OpResult::Touched(count) => Message::Touched(count),
-            OpResult::Got(None) => Message::Missing(true),
-            OpResult::Got(Some(kv)) => Message::Got(proto::RowRef {
+            OpResult::Affected(count) => Message::Touched(count),
+            OpResult::Read(None) => Message::Missing(true),
+            OpResult::Read(Some(kv)) => Message::Got(proto::RowRef {
                 key: kv.key,
                 row: Some(proto::Row {
                     create_revision: kv.create_revision,
@@ -118,12 +118,12 @@ fn result_to_ref(result: OpResult) -> proto::TxnResultRef {
     }
 }
 
-fn result_from_ref(message: proto::TxnResultRef) -> Result<OpResult, KvError> {
+fn decode_op_result(message: proto::TxnResultRef) -> Result<OpResult, KvError> {
     use proto::txn_result_ref::Result as Message;
     match message.result {
-        Some(Message::Touched(count)) => Ok(OpResult::Touched(count)),
-        Some(Message::Missing(_)) => Ok(OpResult::Got(None)),
-        Some(Message::Got(proto::RowRef { key, row: Some(row) })) => Ok(OpResult::Got(Some(KeyValue {
+        Some(Message::Touched(count)) => Ok(OpResult::Affected(count)),
+        Some(Message::Missing(_)) => Ok(OpResult::Read(None)),
+        Some(Message::Got(proto::RowRef { key, row: Some(row) })) => Ok(OpResult::Read(Some(KeyValue {
             key,
             value: row.value,
             create_revision: row.create_revision,
@@ -171,13 +171,13 @@ mod tests {
 
     #[test]
     fn an_answer_survives_the_way_back_from_the_leader() {
-        let answer = TxnAnswer {
+        let answer = TxnResult {
             succeeded: false,
             revision: 4,
             results: vec![
-                OpResult::Touched(0),
-                OpResult::Got(None),
-                OpResult::Got(Some(KeyValue {
+                OpResult::Affected(0),
+                OpResult::Read(None),
+                OpResult::Read(Some(KeyValue {
                     key: "k".into(),
                     value: "".into(),
                     create_revision: 1,
@@ -186,7 +186,7 @@ mod tests {
                 })),
             ],
         };
-        assert_eq!(answer_from_ref(answer_to_ref(answer.clone())), Ok(answer));
+        assert_eq!(decode_txn_response(encode_txn_response(answer.clone())), Ok(answer));
     }
 
     #[test]
@@ -209,7 +209,7 @@ mod tests {
             }],
             ..Default::default()
         };
-        let error = answer_from_ref(answer).expect_err("no row");
+        let error = decode_txn_response(answer).expect_err("no row");
         assert!(error.to_string().contains("results[0].got.row"), "{error}");
     }
 }

@@ -1,8 +1,8 @@
 //! Converts the messages of `kv.proto`.
 
 use crate::kv::{
-    Compare, CompareTarget, Consistency, Event, EventKind, GetAnswer, Key, KeyValue, KvError, Op, OpResult,
-    RangeAnswer, RangeQuery, Relation, Txn, TxnAnswer, WatchBatch,
+    Compare, CompareTarget, Consistency, Event, EventKind, GetResult, Key, KeyValue, KvError, Op, OpResult, RangePage,
+    RangeQuery, Relation, Txn, TxnResult, WatchBatch,
 };
 use crate::proto;
 
@@ -96,8 +96,8 @@ impl From<proto::GetRequest> for (Key, Consistency) {
     }
 }
 
-impl From<GetAnswer> for proto::GetResponse {
-    fn from(answer: GetAnswer) -> Self {
+impl From<GetResult> for proto::GetResponse {
+    fn from(answer: GetResult) -> Self {
         Self {
             revision: answer.revision,
             kv: answer.kv.map(Into::into),
@@ -105,7 +105,7 @@ impl From<GetAnswer> for proto::GetResponse {
     }
 }
 
-impl From<proto::GetResponse> for GetAnswer {
+impl From<proto::GetResponse> for GetResult {
     fn from(response: proto::GetResponse) -> Self {
         Self {
             revision: response.revision,
@@ -141,8 +141,8 @@ impl From<proto::RangeRequest> for RangeQuery {
     }
 }
 
-impl From<RangeAnswer> for proto::RangeResponse {
-    fn from(answer: RangeAnswer) -> Self {
+impl From<RangePage> for proto::RangeResponse {
+    fn from(answer: RangePage) -> Self {
         Self {
             revision: answer.revision,
             kvs: answer.kvs.into_iter().map(Into::into).collect(),
@@ -151,7 +151,7 @@ impl From<RangeAnswer> for proto::RangeResponse {
     }
 }
 
-impl From<proto::RangeResponse> for RangeAnswer {
+impl From<proto::RangeResponse> for RangePage {
     fn from(response: proto::RangeResponse) -> Self {
         Self {
             revision: response.revision,
@@ -253,8 +253,8 @@ impl From<OpResult> for proto::OpResult {
         use proto::op_result::Result as Message;
         Self {
             result: Some(match result {
-                OpResult::Touched(count) => Message::Touched(count),
-                OpResult::Got(kv) => Message::Get(proto::GetOpResult { kv: kv.map(Into::into) }),
+                OpResult::Affected(count) => Message::Touched(count),
+                OpResult::Read(kv) => Message::Get(proto::GetOpResult { kv: kv.map(Into::into) }),
             }),
         }
     }
@@ -266,8 +266,8 @@ impl TryFrom<proto::OpResult> for OpResult {
     fn try_from(message: proto::OpResult) -> Result<Self, KvError> {
         use proto::op_result::Result as Message;
         match message.result {
-            Some(Message::Touched(count)) => Ok(OpResult::Touched(count)),
-            Some(Message::Get(got)) => Ok(OpResult::Got(got.kv.map(Into::into))),
+            Some(Message::Touched(count)) => Ok(OpResult::Affected(count)),
+            Some(Message::Get(got)) => Ok(OpResult::Read(got.kv.map(Into::into))),
             None => Err(malformed("result", "is missing")),
         }
     }
@@ -295,8 +295,8 @@ impl TryFrom<proto::TxnRequest> for Txn {
     }
 }
 
-impl From<TxnAnswer> for proto::TxnResponse {
-    fn from(answer: TxnAnswer) -> Self {
+impl From<TxnResult> for proto::TxnResponse {
+    fn from(answer: TxnResult) -> Self {
         Self {
             succeeded: answer.succeeded,
             revision: answer.revision,
@@ -305,7 +305,7 @@ impl From<TxnAnswer> for proto::TxnResponse {
     }
 }
 
-impl TryFrom<proto::TxnResponse> for TxnAnswer {
+impl TryFrom<proto::TxnResponse> for TxnResult {
     type Error = KvError;
 
     fn try_from(response: proto::TxnResponse) -> Result<Self, KvError> {

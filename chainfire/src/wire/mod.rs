@@ -8,7 +8,7 @@ mod command;
 mod kv;
 mod status;
 
-pub use command::{answer_from_ref, answer_to_ref, txn_from_command, txn_to_command};
+pub use command::{decode_txn_response, encode_txn_response, txn_from_command, txn_to_command};
 pub use kv::{delete_request, get_request};
 pub use status::{CallKind, error_from_status, status_from_error};
 
@@ -18,4 +18,4 @@ pub const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
 
 /// The maximum size of a response. Deleting a whole prefix is one revision and therefore one watch message, however
 /// many keys there were: this limit protects against nonsense and is not a limit of the store.
-pub const MAX_ANSWER_BYTES: usize = 256 * 1024 * 1024;
+pub const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;

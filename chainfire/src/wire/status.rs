@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use crate::kv::KvError;
 
-const REASON: &str = "chainfire-reason";
+const REASON_KEY: &str = "chainfire-reason";
 
 /// Longer texts are truncated: headers have a size limit, and losing the whole status would be worse.
 const MAX_TEXT_BYTES: usize = 1024;
@@ -27,12 +27,12 @@ pub enum CallKind {
 }
 
 /// A field of an error that is sent as metadata.
-trait Field: Sized {
+trait MetadataField: Sized {
     fn write(&self, name: &'static str, metadata: &mut MetadataMap);
     fn read(name: &'static str, metadata: &MetadataMap) -> Option<Self>;
 }
 
-impl Field for u64 {
+impl MetadataField for u64 {
     fn write(&self, name: &'static str, metadata: &mut MetadataMap) {
         metadata.insert(name, MetadataValue::from(*self));
     }
@@ -42,7 +42,7 @@ impl Field for u64 {
     }
 }
 
-impl Field for usize {
+impl MetadataField for usize {
     fn write(&self, name: &'static str, metadata: &mut MetadataMap) {
         (*self as u64).write(name, metadata);
     }
@@ -52,9 +52,9 @@ impl Field for usize {
     }
 }
 
-impl Field for String {
+impl MetadataField for String {
     fn write(&self, name: &'static str, metadata: &mut MetadataMap) {
-        let value = MetadataValue::from_bytes(cut(self).as_bytes());
+        let value = MetadataValue::from_bytes(truncate(self).as_bytes());
         // Building the key only fails for names that are not lower-case ASCII; ours are literals below.
         if let Ok(key) = tonic::metadata::BinaryMetadataKey::from_bytes(format!("{name}-bin").as_bytes()) {
             metadata.insert_bin(key, value);
@@ -68,19 +68,24 @@ impl Field for String {
 }
 
 /// The name of the limit in [`KvError::TooMany`]: only fixed names are possible, so that they can be `'static`.
-impl Field for &'static str {
+impl MetadataField for &'static str {
     fn write(&self, name: &'static str, metadata: &mut MetadataMap) {
         self.to_string().write(name, metadata);
     }
 
     fn read(name: &'static str, metadata: &MetadataMap) -> Option<Self> {
-        const COUNTED: [&str; 4] = ["watches", "clients", "backups", "queued transactions"];
+        const LIMIT_NAMES: [&str; 4] = ["watches", "clients", "backups", "queued transactions"];
         let word = String::read(name, metadata)?;
-        Some(COUNTED.into_iter().find(|known| *known == word).unwrap_or("requests"))
+        Some(
+            LIMIT_NAMES
+                .into_iter()
+                .find(|known| *known == word)
+                .unwrap_or("requests"),
+        )
     }
 }
 
-fn cut(text: &str) -> &str {
+fn truncate(text: &str) -> &str {
     let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -107,7 +112,7 @@ macro_rules! table {
         fn read_error(reason: &str, metadata: &MetadataMap) -> Option<KvError> {
             match reason {
                 $($reason => Some(KvError::$variant {
-                    $($field: Field::read(concat!("chainfire-", stringify!($field)), metadata)?),*
+                    $($field: MetadataField::read(concat!("chainfire-", stringify!($field)), metadata)?),*
                 }),)*
                 _ => None,
             }
@@ -121,11 +126,11 @@ table! {
     ValueTooLarge { bytes, limit } => InvalidArgument "VALUE_TOO_LARGE",
     TxnTooManyOps { ops, limit } => InvalidArgument "TXN_TOO_MANY_OPS",
     TxnTooLarge { bytes, limit } => InvalidArgument "TXN_TOO_LARGE",
-    PageTooLarge { asked, limit } => InvalidArgument "PAGE_TOO_LARGE",
+    PageTooLarge { requested, limit } => InvalidArgument "PAGE_TOO_LARGE",
     AfterOutsidePrefix {} => InvalidArgument "AFTER_OUTSIDE_PREFIX",
     Malformed { reason } => InvalidArgument "MALFORMED",
-    Compacted { asked, compacted } => OutOfRange "COMPACTED",
-    FutureRevision { asked, current } => OutOfRange "FUTURE_REVISION",
+    Compacted { requested, compacted } => OutOfRange "COMPACTED",
+    FutureRevision { requested, current } => OutOfRange "FUTURE_REVISION",
     SlowWatcher { needed, compacted } => Aborted "SLOW_WATCHER",
     TooMany { what, limit } => ResourceExhausted "TOO_MANY",
     Overloaded { limit } => ResourceExhausted "OVERLOADED",
@@ -142,9 +147,9 @@ table! {
 pub fn status_from_error(error: &KvError) -> Status {
     let (code, reason) = code_and_reason(error);
     let mut metadata = MetadataMap::new();
-    metadata.insert(REASON, MetadataValue::from_static(reason));
+    metadata.insert(REASON_KEY, MetadataValue::from_static(reason));
     write_fields(error, &mut metadata);
-    Status::with_metadata(code, cut(&error.to_string()), metadata)
+    Status::with_metadata(code, truncate(&error.to_string()), metadata)
 }
 
 impl From<KvError> for Status {
@@ -156,7 +161,7 @@ impl From<KvError> for Status {
 /// The error that a status contains, or what a status from another source means for a call of this kind.
 pub fn error_from_status(status: &Status, kind: CallKind) -> KvError {
     let metadata = status.metadata();
-    let reason = metadata.get(REASON).and_then(|value| value.to_str().ok());
+    let reason = metadata.get(REASON_KEY).and_then(|value| value.to_str().ok());
     match reason {
         Some(reason) => read_error(reason, metadata).unwrap_or_else(|| foreign_error(status, kind)),
         None => foreign_error(status, kind),
@@ -164,7 +169,7 @@ pub fn error_from_status(status: &Status, kind: CallKind) -> KvError {
 }
 
 fn foreign_error(status: &Status, kind: CallKind) -> KvError {
-    let reason = sentence(status);
+    let reason = message_with_cause(status);
     if was_never_sent(status) || was_refused(status.code()) {
         return KvError::Unavailable { reason };
     }
@@ -205,7 +210,7 @@ fn was_never_sent(status: &Status) -> bool {
 }
 
 /// The error message with the innermost cause: "transport error" alone does not help.
-fn sentence(status: &Status) -> String {
+fn message_with_cause(status: &Status) -> String {
     let mut innermost = None;
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -234,10 +239,16 @@ mod tests {
             KvError::ValueTooLarge { bytes: 3, limit: 1 },
             KvError::TxnTooManyOps { ops: 4, limit: 1 },
             KvError::TxnTooLarge { bytes: 5, limit: 1 },
-            KvError::PageTooLarge { asked: 6, limit: 1 },
+            KvError::PageTooLarge { requested: 6, limit: 1 },
             KvError::AfterOutsidePrefix,
-            KvError::Compacted { asked: 7, compacted: 8 },
-            KvError::FutureRevision { asked: 9, current: 1 },
+            KvError::Compacted {
+                requested: 7,
+                compacted: 8,
+            },
+            KvError::FutureRevision {
+                requested: 9,
+                current: 1,
+            },
             KvError::SlowWatcher {
                 needed: 1,
                 compacted: u64::MAX,
@@ -334,7 +345,7 @@ mod tests {
         let mut status = Status::new(Code::InvalidArgument, "?");
         status
             .metadata_mut()
-            .insert(REASON, MetadataValue::from_static("KEY_TOO_LONG"));
+            .insert(REASON_KEY, MetadataValue::from_static("KEY_TOO_LONG"));
         let error = error_from_status(&status, CallKind::Write);
         assert!(matches!(error, KvError::OutcomeUnknown { .. }), "{error:?}");
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use chainfire::kv::Limits;
+use chainfire::kv::KvLimits;
 use chainfire::log::{LogOptions, LogStore};
 use chainfire::metrics::Metrics;
 use chainfire::state::{FlushLimits, LogExtent, StateMachine, StateOptions};
@@ -19,7 +19,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let log = LogStore::open(options).expect("a log");
         let options = StateOptions {
             directory: directory.path().to_owned(),
-            limits: Limits::default(),
+            limits: KvLimits::default(),
             flush: FlushLimits::default(),
         };
         let metrics = Arc::clone(&Metrics::default().state);

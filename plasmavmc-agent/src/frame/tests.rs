@@ -59,7 +59,7 @@ fn a_payload_may_contain_the_magic_and_arrive_byte_by_byte() {
         .flat_map(|byte| payloads(&mut decoder, &[*byte]))
         .collect();
     assert_eq!(found, [payload]);
-    assert!(decoder.kept.is_empty());
+    assert!(decoder.buffer.is_empty());
 }
 
 /// xorshift64*: the same streams in every run.
@@ -114,7 +114,7 @@ fn no_stream_hides_a_good_frame_or_fills_the_memory() {
         decoder.by_ref().for_each(drop);
         let last = payloads(&mut decoder, second).pop();
         assert_eq!(last, Some(good), "stream {stream}: {bytes:02x?}");
-        assert!(decoder.kept.len() < CHECKSUM_BYTES, "stream {stream}: {bytes:02x?}");
+        assert!(decoder.buffer.len() < CHECKSUM_BYTES, "stream {stream}: {bytes:02x?}");
     }
 }
 
@@ -123,8 +123,8 @@ fn a_flood_without_a_frame_takes_no_more_than_its_bound() {
     let mut decoder = Decoder::default();
     for _ in 0..100 {
         decoder.push(&MAGIC.repeat(16 * 1024));
-        assert!(decoder.kept.len() <= MAX_KEPT_BYTES);
+        assert!(decoder.buffer.len() <= MAX_BUFFER_BYTES);
         decoder.by_ref().for_each(drop);
-        assert!(decoder.kept.len() <= HEADER_BYTES + MAX_PAYLOAD_BYTES + CHECKSUM_BYTES);
+        assert!(decoder.buffer.len() <= HEADER_BYTES + MAX_PAYLOAD_BYTES + CHECKSUM_BYTES);
     }
 }

@@ -8,42 +8,39 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use crate::message::{FileSystem, NetworkCard, Report, bounded};
-use parse::Processors;
-use units::Units;
+use crate::message::{FileSystem, NetworkCard, Report, truncate_report};
+use parse::CpuTimes;
+use units::UnitMonitor;
 
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 /// Makes reports, and remembers what the next one is compared with.
 #[derive(Debug, Default)]
 pub struct Collector {
-    processors: Processors,
-    units: Units,
+    cpu_times: CpuTimes,
+    units: UnitMonitor,
     /// Used for one file after the other.
-    bytes: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Collector {
     /// Looks at the processors once, because otherwise the first report would be about the whole time since the boot.
-    pub fn begin() -> Self {
+    pub fn new() -> Self {
         let mut collector = Self::default();
-        let processors = collector.read("/proc/stat", parse::processors);
-        Self {
-            processors,
-            ..collector
-        }
+        let cpu_times = collector.read("/proc/stat", parse::cpu_times);
+        Self { cpu_times, ..collector }
     }
 
     pub fn report(&mut self) -> Report {
-        let processors = self.read("/proc/stat", parse::processors);
-        let before = std::mem::replace(&mut self.processors, processors);
+        let processors = self.read("/proc/stat", parse::cpu_times);
+        let before = std::mem::replace(&mut self.cpu_times, processors);
         let memory = self.read("/proc/meminfo", parse::memory);
-        bounded(Report {
+        truncate_report(Report {
             hostname: self.read("/proc/sys/kernel/hostname", |name| name.trim().to_owned()),
             uptime_s: self.read("/proc/uptime", parse::whole_seconds),
             cpu_permille: processors.permille_since(before),
             load_percent: self.read("/proc/loadavg", parse::load_percent),
-            processes: processes(),
+            processes: process_count(),
             memory_kb: memory.total_kb,
             memory_used_kb: memory.total_kb.saturating_sub(memory.available_kb),
             swap_kb: memory.swap_kb,
@@ -56,16 +53,16 @@ impl Collector {
 
     /// Parses the beginning of a file; an empty text if it cannot be read.
     fn read<T>(&mut self, path: &str, parse: impl FnOnce(&str) -> T) -> T {
-        self.bytes.clear();
+        self.buffer.clear();
         if let Ok(file) = File::open(path) {
             // What was read before an error is still right.
-            let _ = file.take(MAX_FILE_BYTES).read_to_end(&mut self.bytes);
+            let _ = file.take(MAX_FILE_BYTES).read_to_end(&mut self.buffer);
         }
-        parse(&String::from_utf8_lossy(&self.bytes))
+        parse(&String::from_utf8_lossy(&self.buffer))
     }
 }
 
-fn processes() -> u32 {
+fn process_count() -> u32 {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let is_process = |name: &std::ffi::OsStr| name.as_encoded_bytes().first().is_some_and(u8::is_ascii_digit);
     let count = entries.filter(|entry| is_process(&entry.file_name())).count();
@@ -73,7 +70,7 @@ fn processes() -> u32 {
 }
 
 fn file_systems(mounts: &str) -> Vec<FileSystem> {
-    let mounts = parse::disks(mounts).into_iter();
+    let mounts = parse::disk_mounts(mounts).into_iter();
     let sizes = mounts.filter_map(|path| {
         let sizes = rustix::fs::statvfs(path.as_str()).ok()?;
         let kb = |blocks: u64| blocks.saturating_mul(sizes.f_frsize) / 1024;
@@ -114,8 +111,8 @@ mod tests {
 
     #[test]
     fn a_report_describes_this_machine() {
-        let mut collector = Collector::begin();
-        assert_ne!(collector.processors, Processors::default());
+        let mut collector = Collector::new();
+        assert_ne!(collector.cpu_times, CpuTimes::default());
         let report = collector.report();
         assert!(
             report.memory_kb > report.memory_used_kb && report.memory_used_kb > 0,

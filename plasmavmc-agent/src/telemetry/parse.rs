@@ -6,12 +6,12 @@ use crate::message::NetworkCard;
 
 /// The time that all processors together have spent since the boot, in ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Processors {
+pub struct CpuTimes {
     busy: u64,
     total: u64,
 }
 
-impl Processors {
+impl CpuTimes {
     pub fn permille_since(self, before: Self) -> u32 {
         let busy = self.busy.saturating_sub(before.busy);
         let total = self.total.saturating_sub(before.total);
@@ -21,29 +21,29 @@ impl Processors {
     }
 }
 
-pub fn processors(stat: &str) -> Processors {
+pub fn cpu_times(stat: &str) -> CpuTimes {
     let line = stat.lines().next().unwrap_or_default();
     // Time of guests, which comes behind these, is also part of `user` and `nice`.
     let ticks: Vec<u64> = line.split_whitespace().skip(1).take(8).map(number).collect();
     let total: u64 = ticks.iter().sum();
     // `idle`, and `iowait`, in which a processor is idle as well.
     let idle: u64 = ticks.iter().skip(3).take(2).sum();
-    Processors {
+    CpuTimes {
         busy: total - idle,
         total,
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Memory {
+pub struct MemInfo {
     pub total_kb: u64,
     pub available_kb: u64,
     pub swap_kb: u64,
     pub swap_free_kb: u64,
 }
 
-pub fn memory(meminfo: &str) -> Memory {
-    let mut memory = Memory::default();
+pub fn memory(meminfo: &str) -> MemInfo {
+    let mut memory = MemInfo::default();
     for line in meminfo.lines() {
         let mut words = line.split_whitespace();
         let field = match words.next() {
@@ -69,7 +69,7 @@ pub fn load_percent(loadavg: &str) -> u32 {
 }
 
 /// Where the disks are mounted, each once.
-pub fn disks(mounts: &str) -> Vec<String> {
+pub fn disk_mounts(mounts: &str) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let disk = |line: &str| {
         let mut words = line.split(' ').map(str::to_owned);
@@ -111,19 +111,19 @@ mod tests {
 
     #[test]
     fn the_use_of_processors_is_that_between_two_reports() {
-        let before = processors("cpu  100 0 100 700 100 0 0 0 50 0\ncpu0 1 2 3\n");
-        assert_eq!(before, Processors { busy: 200, total: 1000 });
-        assert_eq!(before.permille_since(Processors::default()), 200);
-        let after = processors("cpu  150 0 125 725 100 0 0 0 50 0\n");
+        let before = cpu_times("cpu  100 0 100 700 100 0 0 0 50 0\ncpu0 1 2 3\n");
+        assert_eq!(before, CpuTimes { busy: 200, total: 1000 });
+        assert_eq!(before.permille_since(CpuTimes::default()), 200);
+        let after = cpu_times("cpu  150 0 125 725 100 0 0 0 50 0\n");
         assert_eq!(after.permille_since(before), 750);
         assert_eq!(before.permille_since(before), 0);
-        assert_eq!(processors(""), Processors::default());
+        assert_eq!(cpu_times(""), CpuTimes::default());
     }
 
     #[test]
     fn memory_load_and_uptime_are_read() {
         let text = "MemTotal:  1000 kB\nMemFree: 1 kB\nMemAvailable: 600 kB\nSwapTotal: 50 kB\nSwapFree: 40 kB\n";
-        let expected = Memory {
+        let expected = MemInfo {
             total_kb: 1000,
             available_kb: 600,
             swap_kb: 50,
@@ -138,7 +138,7 @@ mod tests {
     fn a_disk_counts_once_and_other_file_systems_do_not() {
         let mounts = "/dev/vda1 / ext4 rw 0 0\nproc /proc proc rw 0 0\n/dev/vda1 /mnt ext4 rw 0 0\n\
                       /dev/loop0 /snap/core squashfs ro 0 0\n/dev/vdb /my\\040data xfs rw 0 0\nnas:/x /nas nfs rw 0 0\n";
-        assert_eq!(disks(mounts), ["/", "/my data"]);
+        assert_eq!(disk_mounts(mounts), ["/", "/my data"]);
     }
 
     #[test]

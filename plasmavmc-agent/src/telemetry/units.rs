@@ -7,42 +7,44 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const ASK_EVERY: Duration = Duration::from_secs(60);
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-const MAX_ANSWER_BYTES: u64 = 64 * 1024;
+const QUERY_INTERVAL: Duration = Duration::from_secs(60);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug, Default)]
-pub struct Units {
-    asked_at: Option<Instant>,
-    answering: Option<Child>,
+pub struct UnitMonitor {
+    queried_at: Option<Instant>,
+    pending_query: Option<Child>,
     failed: Vec<String>,
 }
 
-impl Units {
+impl UnitMonitor {
     pub fn failed(&mut self) -> Vec<String> {
-        self.look();
-        if self.answering.is_none() && self.asked_at.is_none_or(|at| at.elapsed() >= ASK_EVERY) {
-            self.asked_at = Some(Instant::now());
-            self.answering = ask();
+        self.poll_query();
+        if self.pending_query.is_none() && self.queried_at.is_none_or(|at| at.elapsed() >= QUERY_INTERVAL) {
+            self.queried_at = Some(Instant::now());
+            self.pending_query = spawn_query();
         }
         self.failed.clone()
     }
 
-    fn look(&mut self) {
-        let Some(mut child) = self.answering.take() else { return };
+    fn poll_query(&mut self) {
+        let Some(mut child) = self.pending_query.take() else {
+            return;
+        };
         match child.try_wait() {
             Ok(None) => {
-                if self.asked_at.is_some_and(|at| at.elapsed() >= ANSWER_WITHIN) {
+                if self.queried_at.is_some_and(|at| at.elapsed() >= QUERY_TIMEOUT) {
                     // A later look collects it.
                     let _ = child.kill();
                 }
-                self.answering = Some(child);
+                self.pending_query = Some(child);
             }
             Ok(Some(status)) if status.success() => {
                 let mut text = String::new();
-                let answer = child.stdout.take().map(|answer| answer.take(MAX_ANSWER_BYTES));
+                let answer = child.stdout.take().map(|answer| answer.take(MAX_OUTPUT_BYTES));
                 if answer.is_some_and(|mut answer| answer.read_to_string(&mut text).is_ok()) {
-                    self.failed = units_in(&text);
+                    self.failed = parse_units(&text);
                 }
             }
             Ok(Some(_)) | Err(_) => {}
@@ -50,7 +52,7 @@ impl Units {
     }
 }
 
-fn ask() -> Option<Child> {
+fn spawn_query() -> Option<Child> {
     if !Path::new("/run/systemd/system").exists() {
         return None;
     }
@@ -63,7 +65,7 @@ fn ask() -> Option<Child> {
         .ok()
 }
 
-fn units_in(list: &str) -> Vec<String> {
+fn parse_units(list: &str) -> Vec<String> {
     let names = list.lines().filter_map(|line| line.split_whitespace().next());
     names.map(str::to_owned).collect()
 }
@@ -75,7 +77,7 @@ mod tests {
     #[test]
     fn failed_units_are_named() {
         let list = "nginx.service  loaded failed failed A web server\nbackup.timer loaded failed failed Backups\n";
-        assert_eq!(units_in(list), ["nginx.service", "backup.timer"]);
-        assert!(units_in("").is_empty());
+        assert_eq!(parse_units(list), ["nginx.service", "backup.timer"]);
+        assert!(parse_units("").is_empty());
     }
 }

@@ -3,7 +3,7 @@
 //! Must never: store, log or show a secret after it was handed out.
 
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::stored::{Amounts, Limits};
+use plasmavmc_core::stored::{QuotaAmounts, UserScope};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Secret;
 use plasmavmc_proto::api;
@@ -14,7 +14,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::convert::role::role_from_api;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Entry, Key, TheCluster, Transaction, User};
+use plasmavmc_store::{Entry, Key, SingletonId, Transaction, User};
 use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
 use tonic::{Request, Response, Status};
 
@@ -23,36 +23,36 @@ use crate::caller::Identity;
 use crate::error::ApiError;
 use crate::{Api, Member};
 
-fn shown(name: &UserName, user: &User) -> api::User {
+fn user_to_api(name: &UserName, user: &User) -> api::User {
     api::User {
         name: name.to_string(),
         role: api::Role::from(user.role).into(),
         created_at_ms: user.created_at_ms,
         expires_at_ms: user.expires_at_ms,
-        only: user.only.as_ref().map(shown_limits),
+        only: user.only.as_ref().map(limits_to_api),
         has_password: user.password_hash.is_some(),
     }
 }
 
-fn shown_limits(limits: &Limits) -> api::Limits {
+fn limits_to_api(limits: &UserScope) -> api::Limits {
     api::Limits {
         key: limits.key.to_string(),
         value: limits.value.to_string(),
-        max_vms: limits.most.vms,
-        max_memory_mb: limits.most.memory_mb,
-        max_disk_mb: limits.most.disk_mb,
+        max_vms: limits.quota.vms,
+        max_memory_mb: limits.quota.memory_mb,
+        max_disk_mb: limits.quota.disk_mb,
         networks: limits.networks.iter().map(ToString::to_string).collect(),
     }
 }
 
-fn limits_of(role: Role, only: &api::Limits) -> Result<Limits, ApiError> {
+fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError> {
     if role == Role::Admin {
         return Err(ApiError::Field {
             field: "only".to_owned(),
             problem: "cannot be set for an admin: choose the role operator or viewer".to_owned(),
         });
     }
-    Ok(Limits {
+    Ok(UserScope {
         key: LabelKey::new(only.key.as_str())?,
         value: LabelValue::new(only.value.as_str())?,
         networks: only
@@ -60,7 +60,7 @@ fn limits_of(role: Role, only: &api::Limits) -> Result<Limits, ApiError> {
             .iter()
             .map(|name| ShortName::new(name.as_str()))
             .collect::<Result<_, _>>()?,
-        most: Amounts {
+        quota: QuotaAmounts {
             vms: only.max_vms,
             memory_mb: only.max_memory_mb,
             disk_mb: only.max_disk_mb,
@@ -68,9 +68,9 @@ fn limits_of(role: Role, only: &api::Limits) -> Result<Limits, ApiError> {
     })
 }
 
-fn added(view: &ClusterView, name: &UserName, user: &User) -> Result<Transaction, ApiError> {
+fn create_transaction(view: &ClusterView, name: &UserName, user: &User) -> Result<Transaction, ApiError> {
     // The invitation names the key of the cluster, and would be void with the old one.
-    authority::refuse_meanwhile(view)?;
+    authority::check_no_key_rotation(view)?;
     if view.users.contains_key(name) {
         return Err(ApiError::UserNameTaken(name.to_string()));
     }
@@ -78,14 +78,18 @@ fn added(view: &ClusterView, name: &UserName, user: &User) -> Result<Transaction
     if let Some(unknown) = networks.find(|network| !view.networks.contains_key(*network)) {
         return Err(ApiError::NetworkNotFound(unknown.to_string()));
     }
-    let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&TheCluster));
+    let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&SingletonId));
     Ok(write.create(Entry::User(name.clone(), user.clone())))
 }
 
-async fn create(place: &Member, request: &CreateUserRequest) -> Result<CreateUserResponse, ApiError> {
+async fn create(member: &Member, request: &CreateUserRequest) -> Result<CreateUserResponse, ApiError> {
     let name = UserName::new(request.name.as_str())?;
     let role = role_from_api(request.role)?;
-    let only = request.only.as_ref().map(|only| limits_of(role, only)).transpose()?;
+    let only = request
+        .only
+        .as_ref()
+        .map(|only| limits_from_api(role, only))
+        .transpose()?;
     let secret = Secret::generate();
     let created_at_ms = wall_ms();
     let user = User {
@@ -99,22 +103,26 @@ async fn create(place: &Member, request: &CreateUserRequest) -> Result<CreateUse
         },
         only,
     };
-    let created = place.backend.change(|view| added(view, &name, &user).map(Some));
+    let created = member
+        .backend
+        .change(|view| create_transaction(view, &name, &user).map(Some));
     created.await?;
     tracing::info!(user = %name, %role, "user created");
     Ok(CreateUserResponse {
-        user: Some(shown(&name, &user)),
-        invitation: place.invitation(name.to_string(), secret)?.to_string(),
+        user: Some(user_to_api(&name, &user)),
+        invitation: member.invitation(name.to_string(), secret)?.to_string(),
     })
 }
 
-async fn delete(place: &Member, name: &str) -> Result<(), ApiError> {
+async fn delete(member: &Member, name: &str) -> Result<(), ApiError> {
     let unknown = || ApiError::UserNotFound(name.to_owned());
     let user = UserName::new(name).map_err(|_| unknown())?;
-    let deleted = place.backend.change(|view| {
-        let known = view.users.get(&user).ok_or_else(unknown)?;
+    let deleted = member.backend.change(|view| {
+        let stored = view.users.get(&user).ok_or_else(unknown)?;
         let key = Key::User(user.clone());
-        Ok(Some(Transaction::new().expect(key.clone(), known.revision).delete(key)))
+        Ok(Some(
+            Transaction::new().expect(key.clone(), stored.revision).delete(key),
+        ))
     });
     deleted.await?;
     tracing::info!(%user, "user deleted");
@@ -124,22 +132,22 @@ async fn delete(place: &Member, name: &str) -> Result<(), ApiError> {
 #[tonic::async_trait]
 impl UserService for Api {
     async fn create_user(&self, request: Request<CreateUserRequest>) -> Result<Response<CreateUserResponse>, Status> {
-        Ok(Response::new(create(&*self.place()?, request.get_ref()).await?))
+        Ok(Response::new(create(&*self.member()?, request.get_ref()).await?))
     }
 
     async fn list_users(&self, _: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
-        let place = self.place()?;
-        let backend = &place.backend;
+        let member = self.member()?;
+        let backend = &member.backend;
         backend.catch_up().await?;
         let users = backend.cache.read(|view| {
             let users = view.users.iter();
-            users.map(|(name, user)| shown(name, &user.value)).collect()
+            users.map(|(name, user)| user_to_api(name, &user.value)).collect()
         });
         Ok(Response::new(ListUsersResponse { users }))
     }
 
     async fn delete_user(&self, request: Request<DeleteUserRequest>) -> Result<Response<DeleteUserResponse>, Status> {
-        delete(&*self.place()?, &request.get_ref().name).await?;
+        delete(&*self.member()?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteUserResponse {}))
     }
 
@@ -147,14 +155,14 @@ impl UserService for Api {
         let identity = request.extensions().get::<Identity>().ok_or(ApiError::NotLoggedIn)?;
         let only = match &identity.scope {
             Scope::All => None,
-            Scope::Only { user, .. } => self.place()?.backend.cache.read(|view| {
-                let known = view.users.get(user)?;
-                known.value.only.as_ref().map(shown_limits)
+            Scope::Limited { user, .. } => self.member()?.backend.cache.read(|view| {
+                let stored = view.users.get(user)?;
+                stored.value.only.as_ref().map(limits_to_api)
             }),
         };
-        let has_password = self.place().is_ok_and(|place| {
-            place.backend.cache.read(|view| {
-                let user = UserName::new(identity.who.as_str())
+        let has_password = self.member().is_ok_and(|member| {
+            member.backend.cache.read(|view| {
+                let user = UserName::new(identity.name.as_str())
                     .ok()
                     .and_then(|name| view.users.get(&name));
                 user.is_some_and(|user| user.value.password_hash.is_some())
@@ -162,7 +170,7 @@ impl UserService for Api {
         });
         Ok(Response::new(WhoAmIResponse {
             has_password,
-            name: identity.who.clone(),
+            name: identity.name.clone(),
             role: api::Role::from(identity.role).into(),
             only,
         }))
@@ -172,7 +180,7 @@ impl UserService for Api {
         &self,
         request: Request<api::SetPasswordRequest>,
     ) -> Result<Response<api::SetPasswordResponse>, Status> {
-        logins::set_password(&*self.place()?, &self.passwords, &request).await?;
+        logins::set_password(&*self.member()?, &self.passwords, &request).await?;
         Ok(Response::new(api::SetPasswordResponse {}))
     }
 
@@ -180,21 +188,21 @@ impl UserService for Api {
         &self,
         request: Request<api::CreateLoginLinkRequest>,
     ) -> Result<Response<api::LoginLink>, Status> {
-        Ok(Response::new(logins::create_link(&*self.place()?, &request).await?))
+        Ok(Response::new(logins::create_link(&*self.member()?, &request).await?))
     }
 
     async fn log_in(&self, request: Request<api::LogInRequest>) -> Result<Response<api::LogInResponse>, Status> {
-        Ok(logins::log_in(&*self.place()?, &self.passwords, &request).await?)
+        Ok(logins::log_in(&*self.member()?, &self.passwords, &request).await?)
     }
 
     async fn log_out(&self, request: Request<api::LogOutRequest>) -> Result<Response<api::LogOutResponse>, Status> {
-        Ok(logins::log_out(&*self.place()?, &request).await?)
+        Ok(logins::log_out(&*self.member()?, &request).await?)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_store::{KeyChange, KeyStep};
+    use plasmavmc_store::{KeyRotation, KeyRotationStep};
 
     use super::*;
 
@@ -209,18 +217,18 @@ mod tests {
             only: None,
         };
         for (step, is_added) in [
-            (KeyStep::Offered, false),
-            (KeyStep::Shown, false),
-            (KeyStep::Done, true),
+            (KeyRotationStep::Offered, false),
+            (KeyRotationStep::Shown, false),
+            (KeyRotationStep::Done, true),
         ] {
             let mut view = ClusterView::default();
-            view.set(|config| {
-                config.key_change = Some(KeyChange {
+            view.edit_settings(|config| {
+                config.key_change = Some(KeyRotation {
                     authority: "a".to_owned(),
                     step,
                 });
             });
-            let added = added(&view, &UserName::new("alice").unwrap(), &user);
+            let added = create_transaction(&view, &UserName::new("alice").unwrap(), &user);
             assert_eq!(added.is_ok(), is_added, "{added:?}");
         }
     }

@@ -9,27 +9,27 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::alert_service_server::AlertService;
 use plasmavmc_proto::api::{GetAlertsRequest, SetAlertsRequest, TestAlertsRequest, TestAlertsResponse};
-use plasmavmc_store::{Alerts, Entry, Key, Mail, TheCluster, Transaction};
+use plasmavmc_store::{Alerts, Entry, Key, MailConfig, SingletonId, Transaction};
 use tonic::{Request, Response, Status};
 
-use self::send::{Message, deliver, prepare};
+use self::send::{AlertMessage, deliver, prepare_mail};
 use crate::Api;
 use crate::error::ApiError;
 
-fn stored(view: &ClusterView) -> Alerts {
-    let known = view.alerts.get(&TheCluster);
-    known.map(|known| known.value.clone()).unwrap_or_default()
+fn stored_config(view: &ClusterView) -> Alerts {
+    let existing = view.alerts.get(&SingletonId);
+    existing.map(|existing| existing.value.clone()).unwrap_or_default()
 }
 
 /// `None`: it is no address of a webhook.
-fn site_of(webhook: &str) -> Option<String> {
+fn webhook_origin(webhook: &str) -> Option<String> {
     let uri: Uri = webhook.parse().ok()?;
     let scheme = uri.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;
     Some(format!("{scheme}://{}", uri.host()?))
 }
 
-fn shown(alerts: Alerts) -> api::Alerts {
-    let mail = |Mail {
+fn alerts_to_api(alerts: Alerts) -> api::Alerts {
+    let mail = |MailConfig {
                     server, user, from, to, ..
                 }| api::Mail {
         server,
@@ -39,16 +39,16 @@ fn shown(alerts: Alerts) -> api::Alerts {
         to,
     };
     api::Alerts {
-        webhook: alerts.webhook.as_deref().and_then(site_of).unwrap_or_default(),
+        webhook: alerts.webhook.as_deref().and_then(webhook_origin).unwrap_or_default(),
         mail: alerts.mail.map(mail),
         open: alerts.open.into_values().collect(),
         problem: alerts.problem,
     }
 }
 
-fn changed(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
+fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
     if let Some(webhook) = request.webhook {
-        if !webhook.is_empty() && site_of(&webhook).is_none() {
+        if !webhook.is_empty() && webhook_origin(&webhook).is_none() {
             return Err(ApiError::Field {
                 field: "webhook".to_owned(),
                 problem: "must be a URL that starts with https:// or http://".to_owned(),
@@ -67,11 +67,11 @@ fn changed(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiE
         let same = alerts
             .mail
             .take()
-            .filter(|known| known.server == server && known.user == user);
-        if let Some(known) = same.filter(|_| password.is_empty()) {
-            password = known.password;
+            .filter(|existing| existing.server == server && existing.user == user);
+        if let Some(existing) = same.filter(|_| password.is_empty()) {
+            password = existing.password;
         }
-        alerts.mail = Some(Mail {
+        alerts.mail = Some(MailConfig {
             server,
             user,
             password,
@@ -80,7 +80,11 @@ fn changed(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiE
         })
         .filter(|mail| !mail.server.is_empty());
     }
-    if let Some(Err((field, problem))) = alerts.mail.as_ref().map(|mail| prepare(mail, &Message::default())) {
+    if let Some(Err((field, problem))) = alerts
+        .mail
+        .as_ref()
+        .map(|mail| prepare_mail(mail, &AlertMessage::default()))
+    {
         return Err(ApiError::Field {
             field: format!("mail.{field}"),
             problem,
@@ -98,35 +102,37 @@ impl AlertService for Api {
     async fn get_alerts(&self, request: Request<GetAlertsRequest>) -> Result<Response<api::Alerts>, Status> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        Ok(Response::new(shown(backend.cache.read(stored))))
+        Ok(Response::new(alerts_to_api(backend.cache.read(stored_config))))
     }
 
     async fn set_alerts(&self, request: Request<SetAlertsRequest>) -> Result<Response<api::Alerts>, Status> {
         let backend = self.backend(&request)?;
-        let set = backend.change_to(|view| {
-            let next = changed(stored(view), request.get_ref().clone())?;
-            let write = Transaction::new().expect_seen(Key::Alerts(TheCluster), view.alerts.get(&TheCluster));
-            Ok((Some(write.put(Entry::Alerts(TheCluster, next.clone()))), next))
+        let set = backend.change_returning(|view| {
+            let next = apply_request(stored_config(view), request.get_ref().clone())?;
+            let write = Transaction::new().expect_seen(Key::Alerts(SingletonId), view.alerts.get(&SingletonId));
+            Ok((Some(write.put(Entry::Alerts(SingletonId, next.clone()))), next))
         });
-        Ok(Response::new(shown(set.await?)))
+        Ok(Response::new(alerts_to_api(set.await?)))
     }
 
     async fn test_alerts(&self, request: Request<TestAlertsRequest>) -> Result<Response<TestAlertsResponse>, Status> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let (ways, host) = backend.cache.read(|view| (stored(view), view.host_name(backend.host)));
-        let begun = vec!["this is a test alert; no action is required".to_owned()];
+        let (config, host) = backend
+            .cache
+            .read(|view| (stored_config(view), view.host_name(backend.host)));
+        let firing = vec!["this is a test alert; no action is required".to_owned()];
         let delivered = deliver(
-            self.place()?.local.clone(),
-            &ways,
-            Message {
+            self.member()?.local.clone(),
+            &config,
+            AlertMessage {
                 host,
-                begun,
-                over: Vec::new(),
+                firing,
+                resolved: Vec::new(),
             },
         )
         .await;
-        let problem = match (delivered.has_arrived, delivered.problem.as_str()) {
+        let problem = match (delivered.any_delivered, delivered.problem.as_str()) {
             (true, "") => return Ok(Response::new(TestAlertsResponse {})),
             (false, "") => "no alert destination is configured: set a webhook or a mail server first".to_owned(),
             _ => delivered.problem,
@@ -151,10 +157,10 @@ mod tests {
                 to: vec!["me@example.org".to_owned()],
             }),
         };
-        let first = changed(Alerts::default(), request("smtps://one.lan", "rosebud")).unwrap();
-        assert!(!format!("{:?}", shown(first.clone())).contains("rosebud"));
+        let first = apply_request(Alerts::default(), request("smtps://one.lan", "rosebud")).unwrap();
+        assert!(!format!("{:?}", alerts_to_api(first.clone())).contains("rosebud"));
         let password = |server| {
-            changed(first.clone(), request(server, ""))
+            apply_request(first.clone(), request(server, ""))
                 .unwrap()
                 .mail
                 .unwrap()
@@ -165,7 +171,7 @@ mod tests {
             ["rosebud", ""]
         );
         for wrong in ["one.lan", "smtps://me:rosebud@one.lan"] {
-            assert!(changed(first.clone(), request(wrong, "")).is_err(), "{wrong}");
+            assert!(apply_request(first.clone(), request(wrong, "")).is_err(), "{wrong}");
         }
     }
 }

@@ -8,28 +8,28 @@ use std::time::Duration;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{SmtpTransport, Transport};
-use plasmavmc_store::{Alerts, Mail};
+use plasmavmc_store::{Alerts, MailConfig};
 use serde_json::json;
 
 use crate::LocalHost;
 
-const WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Chat services take no more.
-const LONGEST: usize = 1900;
+const MAX_TEXT_CHARS: usize = 1900;
 
 /// What people are told.
 #[derive(Debug, Clone, Default)]
-pub struct Message {
+pub struct AlertMessage {
     /// The host that sends it.
     pub host: String,
-    pub begun: Vec<String>,
-    pub over: Vec<String>,
+    pub firing: Vec<String>,
+    pub resolved: Vec<String>,
 }
 
-impl Message {
+impl AlertMessage {
     fn lines(&self) -> Vec<String> {
-        let over = self.over.iter().map(|text| format!("resolved: {text}"));
-        self.begun.iter().cloned().chain(over).collect()
+        let resolved = self.resolved.iter().map(|text| format!("resolved: {text}"));
+        self.firing.iter().cloned().chain(resolved).collect()
     }
 
     fn subject(&self) -> String {
@@ -53,26 +53,26 @@ impl Message {
 
 /// How a delivery has ended.
 #[derive(Debug, Default)]
-pub struct Delivered {
-    pub has_arrived: bool,
+pub struct DeliveryResult {
+    pub any_delivered: bool,
     /// Why it has not arrived everywhere.
     pub problem: String,
 }
 
-pub async fn deliver(host: Arc<dyn LocalHost>, ways: &Alerts, message: Message) -> Delivered {
-    let ways = ways.clone();
+pub async fn deliver(host: Arc<dyn LocalHost>, config: &Alerts, message: AlertMessage) -> DeliveryResult {
+    let config = config.clone();
     let outcomes = tokio::task::spawn_blocking(move || {
-        let posted = ways
+        let posted = config
             .webhook
-            .map(|url| post(&*host, &url, &message).map_err(|why| format!("the webhook failed: {why}")));
-        let mailed = ways
+            .map(|url| post_webhook(&*host, &url, &message).map_err(|why| format!("the webhook failed: {why}")));
+        let mailed = config
             .mail
             .map(|mail| send_mail(&mail, &message).map_err(|why| format!("failed to send mail: {why}")));
         posted.into_iter().chain(mailed).collect()
     });
     let outcomes: Vec<Result<(), String>> = outcomes.await.unwrap_or_else(|error| vec![Err(error.to_string())]);
-    Delivered {
-        has_arrived: outcomes.iter().any(Result::is_ok),
+    DeliveryResult {
+        any_delivered: outcomes.iter().any(Result::is_ok),
         problem: outcomes
             .into_iter()
             .filter_map(Result::err)
@@ -82,13 +82,13 @@ pub async fn deliver(host: Arc<dyn LocalHost>, ways: &Alerts, message: Message) 
 }
 
 /// Slack and Mattermost read `text`, Discord `content`, and Gotify `title` and `message`.
-fn post(host: &dyn LocalHost, url: &str, message: &Message) -> Result<(), String> {
-    let text: String = message.text().chars().take(LONGEST).collect();
+fn post_webhook(host: &dyn LocalHost, url: &str, message: &AlertMessage) -> Result<(), String> {
+    let text: String = message.text().chars().take(MAX_TEXT_CHARS).collect();
     let body = json!({
         "title": message.subject(), "text": text, "content": text, "message": text,
-        "host": message.host, "begun": message.begun, "over": message.over,
+        "host": message.host, "begun": message.firing, "over": message.resolved,
     });
-    let agent = host.http_client(url, WITHIN).ok_or("invalid URL")?;
+    let agent = host.http_client(url, SEND_TIMEOUT).ok_or("invalid URL")?;
     // A redirect would turn it into a request without a body.
     let request = agent.post(url).config().max_redirects(0).build();
     let answer = request.content_type("application/json").send(body.to_string());
@@ -102,7 +102,10 @@ fn post(host: &dyn LocalHost, url: &str, message: &Message) -> Result<(), String
 }
 
 /// The connection for these settings, and a mail with their sender and recipients. The error names the wrong field.
-pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre::Message), (&'static str, String)> {
+pub fn prepare_mail(
+    mail: &MailConfig,
+    message: &AlertMessage,
+) -> Result<(SmtpTransport, lettre::Message), (&'static str, String)> {
     if mail.server.contains('@') {
         return Err((
             "server",
@@ -117,7 +120,7 @@ pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre:
     };
     let mut server = SmtpTransport::from_url(&mail.server)
         .map_err(example)?
-        .timeout(Some(WITHIN));
+        .timeout(Some(SEND_TIMEOUT));
     if !mail.user.is_empty() {
         server = server.credentials(Credentials::new(mail.user.clone(), mail.password.clone()));
     }
@@ -133,13 +136,13 @@ pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre:
         .subject(message.subject())
         .message_id(None)
         .header(ContentType::TEXT_PLAIN);
-    let whole = head
+    let email = head
         .body(message.text())
         .map_err(|_| ("to", "must contain at least one recipient".to_owned()))?;
-    Ok((server.build(), whole))
+    Ok((server.build(), email))
 }
 
-fn send_mail(mail: &Mail, message: &Message) -> Result<(), String> {
-    let (server, whole) = prepare(mail, message).map_err(|(field, problem)| format!("{field} {problem}"))?;
-    server.send(&whole).map(drop).map_err(|error| error.to_string())
+fn send_mail(mail: &MailConfig, message: &AlertMessage) -> Result<(), String> {
+    let (server, email) = prepare_mail(mail, message).map_err(|(field, problem)| format!("{field} {problem}"))?;
+    server.send(&email).map(drop).map_err(|error| error.to_string())
 }

@@ -17,13 +17,13 @@ pub mod targets;
 
 use plasmavmc_core::code::Code;
 use plasmavmc_core::vms::lifecycle::Rejection;
-use plasmavmc_types::{Invalid, ShortName};
+use plasmavmc_types::{ShortName, ValidationError};
 
-pub use jobs::task_of;
+pub use jobs::disk_task;
 
 use crate::ApiError;
 
-pub fn refused(code: Code, reason: &'static str, message: String) -> ApiError {
+pub fn rejection_error(code: Code, reason: &'static str, message: String) -> ApiError {
     ApiError::Rejected(Rejection {
         code,
         reason,
@@ -33,14 +33,14 @@ pub fn refused(code: Code, reason: &'static str, message: String) -> ApiError {
     })
 }
 
-pub fn name_in(field: &str, text: &str) -> Result<ShortName, ApiError> {
-    ShortName::new(text).map_err(|invalid: Invalid| ApiError::Field {
+pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
+    ShortName::new(text).map_err(|invalid: ValidationError| ApiError::Field {
         field: field.to_owned(),
         problem: format!("is an {invalid}"),
     })
 }
 
 /// For people.
-pub fn mib(bytes: u64) -> String {
+pub fn format_mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

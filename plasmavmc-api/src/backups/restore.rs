@@ -4,24 +4,24 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::restored::{Predecessor, Purpose};
+use plasmavmc_core::backups::restored::{Predecessor, RestoreMode};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots;
-use plasmavmc_core::snapshots::AtHome;
+use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::{refusal, refuse_protected};
+use plasmavmc_core::vms::lifecycle::{check_deletion_protection, rejection};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::RestoreBackupRequest;
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{
-    BackupState, DiskWork, LastBackup, PowerWanted, Saved, ShortName, Task, VmId, VmName, VmNumber, VmRecord,
-    VmRecordParts, VmSpec,
+    BackupManifest, BackupState, DesiredPower, DiskTask, LastBackup, ShortName, Task, VmId, VmName, VmNumber, VmRecord,
+    VmRecordFields, VmSpec,
 };
 use uuid::Uuid;
 
-use super::{jobs, mib, refused, settings, targets};
-use crate::requests::Asked;
+use super::{format_mib, jobs, rejection_error, settings, targets};
+use crate::requests::IdempotencyKey;
 use crate::{ApiError, Backend, LocalHost, find_host};
 
 /// All of a backup but the content of its disks.
@@ -30,11 +30,11 @@ pub async fn describe(
     backend: &Backend,
     target: &str,
     id: &str,
-) -> Result<(ShortName, Saved), ApiError> {
+) -> Result<(ShortName, BackupManifest), ApiError> {
     backend.catch_up().await?;
     let (target, _) = backend.cache.read(|view| targets::find(view, target))?;
     if id.is_empty() {
-        return Err(refused(
+        return Err(rejection_error(
             Code::NotFound,
             "BACKUP_NOT_FOUND",
             "backup not found: no backup ID was specified".to_owned(),
@@ -49,30 +49,30 @@ pub async fn describe(
 
 /// A VM that is about to be created, switched off.
 pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<VmRecord, ApiError> {
-    restored::check_free(view, id, &spec)?;
+    restored::check_no_conflicts(view, id, &spec)?;
     let number =
-        restored::number_for(view, number).ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))?;
-    Ok(VmRecord::from_parts(VmRecordParts {
-        power: PowerWanted::Off,
+        restored::choose_number(view, number).ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))?;
+    Ok(VmRecord::from_fields(VmRecordFields {
+        power: DesiredPower::Off,
         created_at_ms: wall_ms(),
-        ..VmRecordParts::new(id, number, spec)
+        ..VmRecordFields::new(id, number, spec)
     })?)
 }
 
 /// What to make of a backup.
 #[derive(Debug, Clone, Copy)]
-pub struct NewVm<'a> {
+pub struct VmRestore<'a> {
     pub id: VmId,
     name: &'a VmName,
-    purpose: Purpose,
+    purpose: RestoreMode,
     /// The VM whose place it takes.
     pub predecessor: Option<&'a Predecessor>,
     /// Whether its disks and drives may use images of the cluster.
     pub uses_images: bool,
 }
 
-impl<'a> NewVm<'a> {
-    pub fn new((id, name): (VmId, &'a VmName), purpose: Purpose) -> Self {
+impl<'a> VmRestore<'a> {
+    pub fn new((id, name): (VmId, &'a VmName), purpose: RestoreMode) -> Self {
         Self {
             id,
             name,
@@ -82,15 +82,15 @@ impl<'a> NewVm<'a> {
         }
     }
 
-    pub fn after(self, predecessor: Option<&'a Predecessor>) -> Self {
+    pub fn with_predecessor(self, predecessor: Option<&'a Predecessor>) -> Self {
         Self { predecessor, ..self }
     }
 
     /// The VM that a backup gives in this cluster, and what is different about it.
-    pub fn record(self, view: &ClusterView, saved: &Saved) -> Result<(VmRecord, Vec<String>), ApiError> {
+    pub fn record(self, view: &ClusterView, saved: &BackupManifest) -> Result<(VmRecord, Vec<String>), ApiError> {
         let mut view = Cow::Borrowed(view);
-        if let Some(record) = self.to_delete(&view) {
-            refuse_protected(record.spec())?;
+        if let Some(record) = self.vm_to_delete(&view) {
+            check_deletion_protection(record.spec())?;
             let (deletion, revision) = (Transaction::new().put(record.delete()?), view.revision);
             deletion.apply_to(view.to_mut(), revision);
         }
@@ -98,16 +98,16 @@ impl<'a> NewVm<'a> {
             view.to_mut().images.clear();
         }
         restored::check_name_free(&view, self.name)?;
-        let old = settings::record_in(saved)?;
+        let old = settings::saved_record(saved)?;
         let spec = match self.predecessor {
-            Some(predecessor) => predecessor.settings(old.spec())?,
+            Some(predecessor) => predecessor.successor_spec(old.spec())?,
             None => old.spec().clone(),
         };
         let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
-        let adapted = restored::adapted(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
-        let number = (self.purpose == Purpose::Same).then_some(old.number());
+        let adapted = restored::adapt_spec(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
+        let number = (self.purpose == RestoreMode::Original).then_some(old.number());
         let record = new_record(&view, self.id, adapted.spec, number)?;
-        let is_temporary = matches!(self.purpose, Purpose::Test | Purpose::Open);
+        let is_temporary = matches!(self.purpose, RestoreMode::Test | RestoreMode::Open);
         Ok((
             if is_temporary { record.into_temporary() } else { record },
             adapted.notes,
@@ -115,15 +115,15 @@ impl<'a> NewVm<'a> {
     }
 
     /// The VM that has to be deleted, because this one gets its name and addresses.
-    pub fn to_delete(self, view: &ClusterView) -> Option<&VmRecord> {
+    pub fn vm_to_delete(self, view: &ClusterView) -> Option<&VmRecord> {
         let record = &view.vms.get(&self.predecessor?.id)?.record.as_ref()?.value;
         (!record.is_deleted()).then_some(record)
     }
 }
 
 /// Refuses a backup whose disks the VM no longer has, or has smaller.
-pub fn check_fit(home: &AtHome<'_>, saved: &Saved) -> Result<(), ApiError> {
-    let disks = home.disks();
+pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result<(), ApiError> {
+    let disks = vm_disks.disks();
     let fits = |name: &str, size_bytes: u64| {
         disks
             .iter()
@@ -132,12 +132,12 @@ pub fn check_fit(home: &AtHome<'_>, saved: &Saved) -> Result<(), ApiError> {
     match saved.sizes.iter().find(|(name, size_bytes)| !fits(name, **size_bytes)) {
         None => Ok(()),
         Some((name, size_bytes)) => {
-            let (vm, size) = (&home.record.value.spec().name, mib(*size_bytes));
+            let (vm, size) = (&vm_disks.record.value.spec().name, format_mib(*size_bytes));
             let message = format!(
                 "the backup contains disk {name} ({size}), which VM {vm} no longer has: \
                      restore the backup as a new VM"
             );
-            Err(refused(Code::FailedPrecondition, "DISKS_DIFFER", message))
+            Err(rejection_error(Code::FailedPrecondition, "DISKS_DIFFER", message))
         }
     }
 }
@@ -147,13 +147,16 @@ pub async fn begin(
     backend: &Backend,
     mut request: RestoreBackupRequest,
 ) -> Result<api::Operation, ApiError> {
-    let asked = Asked::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
+    let key = IdempotencyKey::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
     let (target, saved) = describe(host, backend, &request.target, &request.id).await?;
     if request.temporary && request.new_name.is_empty() {
         let (field, problem) = ("new_name".to_owned(), "is required for a temporary VM".to_owned());
         return Err(ApiError::Field { field, problem });
     }
-    let (new_id, heard) = (VmId::from_uuid(Uuid::new_v4()), backend.look(|_, heard| heard.clone()));
+    let (new_id, heartbeat_ages) = (
+        VmId::from_uuid(Uuid::new_v4()),
+        backend.read_with_heartbeats(|_, heartbeat_ages| heartbeat_ages.clone()),
+    );
     let choose = |view: &ClusterView| {
         let (target, backup, old_id) = (target.clone(), saved.backup.id.clone(), saved.backup.vm);
         let old = view
@@ -162,27 +165,27 @@ pub async fn begin(
             .and_then(|vm| vm.record.as_ref())
             .map(|record| &record.value);
         let (vm, name, purpose) = match old {
-            _ if request.temporary => (new_id, VmName::new(request.new_name.as_str())?, Purpose::Open),
-            _ if !request.new_name.is_empty() => (new_id, VmName::new(request.new_name.as_str())?, Purpose::Copy),
-            None => (old_id, VmName::new(saved.backup.name.as_str())?, Purpose::Same),
+            _ if request.temporary => (new_id, VmName::new(request.new_name.as_str())?, RestoreMode::Open),
+            _ if !request.new_name.is_empty() => (new_id, VmName::new(request.new_name.as_str())?, RestoreMode::Copy),
+            None => (old_id, VmName::new(saved.backup.name.as_str())?, RestoreMode::Original),
             // Its id is taken until its host has confirmed the deletion.
-            Some(old) if old.is_deleted() => (new_id, VmName::new(saved.backup.name.as_str())?, Purpose::Same),
+            Some(old) if old.is_deleted() => (new_id, VmName::new(saved.backup.name.as_str())?, RestoreMode::Original),
             Some(old) => {
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
-                    check_fit(&AtHome::of(view, old_id)?, &saved)?;
+                    check_disks_fit(&VmDisks::resolve(view, old_id)?, &saved)?;
                     return Ok((
-                        jobs::task_of(view, old_id, DiskWork::Restore { target, backup })?,
+                        jobs::disk_task(view, old_id, DiskTask::Restore { target, backup })?,
                         backend.host,
                     ));
                 }
-                (new_id, old.spec().name.clone(), Purpose::Same)
+                (new_id, old.spec().name.clone(), RestoreMode::Original)
             }
         };
-        let (start, succeeds) = (request.start, purpose == Purpose::Same && vm != old_id);
+        let (start, succeeds) = (request.start, purpose == RestoreMode::Original && vm != old_id);
         let work = match purpose {
-            Purpose::Open => DiskWork::Open { target, backup },
-            _ => DiskWork::Recreate {
+            RestoreMode::Open => DiskTask::Open { target, backup },
+            _ => DiskTask::Recreate {
                 target,
                 backup,
                 start,
@@ -190,18 +193,18 @@ pub async fn begin(
             },
         };
         let predecessor = succeeds.then(|| Predecessor::of(view, old_id));
-        let (record, _) = NewVm::new((vm, &name), purpose)
-            .after(predecessor.as_ref())
+        let (record, _) = VmRestore::new((vm, &name), purpose)
+            .with_predecessor(predecessor.as_ref())
             .record(view, &saved)?;
         let only = (!request.host.is_empty())
             .then(|| find_host(view, &request.host))
             .transpose()?;
         Ok((
             Task::Disks { vm, name, work },
-            restored::host_for(view, &heard, &record, only)?,
+            restored::choose_host(view, &heartbeat_ages, &record, only)?,
         ))
     };
-    jobs::begin(backend, &asked, choose).await
+    jobs::submit(backend, &key, choose).await
 }
 
 /// Refuses to replace a VM that the caller has not named, or whose host is not as the caller thinks.
@@ -217,11 +220,11 @@ fn check_replaceable(
             "the backup belongs to the VM that is now named {name}. Restore it under a new name, \
              or specify that VM to replace its disks"
         );
-        return Err(refusal(Code::FailedPrecondition, "VM_EXISTS", message)
+        return Err(rejection(Code::FailedPrecondition, "VM_EXISTS", message)
             .with("vm", name)
             .into());
     }
-    let (host, is_online) = host_of(view, old.id());
+    let (host, is_online) = host_status(view, old.id());
     let (reason, message) = match (is_online, request.host_is_dead) {
         (true, true) => (
             "HOST_ALIVE",
@@ -240,13 +243,13 @@ fn check_replaceable(
         ),
         _ => return Ok(()),
     };
-    Err(refusal(Code::FailedPrecondition, reason, message)
+    Err(rejection(Code::FailedPrecondition, reason, message)
         .with("vm", name)
         .into())
 }
 
 /// The name of the host of a VM, and whether it is online.
-pub fn host_of(view: &ClusterView, vm: VmId) -> (String, bool) {
+pub fn host_status(view: &ClusterView, vm: VmId) -> (String, bool) {
     let host = view.vms.get(&vm).and_then(|vm| Some(vm.placement.as_ref()?.value.host));
     let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
     let name = host.map(|host| view.host_name(host)).unwrap_or_default();
@@ -254,10 +257,10 @@ pub fn host_of(view: &ClusterView, vm: VmId) -> (String, bool) {
 }
 
 pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<LastBackup, ApiError> {
-    let mut states: BTreeMap<ShortName, BackupState> = snapshots::of(view, vm).backups;
+    let mut states: BTreeMap<ShortName, BackupState> = snapshots::restore_points(view, vm).backups;
     states.remove(target).and_then(|state| state.last).ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("VM {vm} has no backup in {target} yet: create one first");
-        refused(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
+        rejection_error(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
     })
 }

@@ -16,16 +16,16 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, peers};
-use plasmavmc_types::{Backup, BackupState, DiskWork, RepositoryWork, ShortName, Task, VmId, VmRecord};
+use plasmavmc_types::{Backup, BackupState, DiskTask, RepositoryTask, ShortName, Task, VmId, VmRecord};
 use tonic::{Request, Response, Status};
 
-use super::jobs::{begin, begin_for};
+use super::jobs::{submit, submit_for_vm};
 use super::{restore, settings, targets};
-use crate::requests::Asked;
+use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, LocalHost};
 
 /// As restic shows ids.
-pub const SHORT_ID: usize = 8;
+pub const SHORT_ID_LEN: usize = 8;
 
 /// Changes nothing if the VM is deleted.
 pub fn edit_state(
@@ -51,11 +51,11 @@ pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Resu
     Ok((name, backups))
 }
 
-fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
+fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
     let (vm, plans, mut states) = (
         record.id(),
         backups::plans_of(view, record),
-        snapshots::of(view, record.id()).backups,
+        snapshots::restore_points(view, record.id()).backups,
     );
     let blank = api::BackupState {
         vm_id: vm.to_string(),
@@ -93,11 +93,11 @@ fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem
 
 impl Api {
     /// Changes targets or plans, and returns all of them.
-    async fn change_backups(
+    async fn change_backup_settings(
         &self,
         decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
     ) -> Result<Response<BackupSettings>, Status> {
-        let backend = &self.place()?.backend;
+        let backend = &self.member()?.backend;
         backend.change(|view| decide(view).map(Some)).await?;
         Ok(Response::new(backend.cache.read(targets::settings)))
     }
@@ -110,7 +110,7 @@ impl BackupService for Api {
         request: Request<AddBackupTargetRequest>,
     ) -> Result<Response<AddBackupTargetResponse>, Status> {
         Ok(Response::new(
-            targets::add(&*self.place()?.local, &self.backend(&request)?, request.into_inner()).await?,
+            targets::add(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await?,
         ))
     }
 
@@ -119,16 +119,17 @@ impl BackupService for Api {
         request: Request<ConfirmBackupKeyRequest>,
     ) -> Result<Response<api::BackupTarget>, Status> {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
-        self.change_backups(|view| targets::confirm(view, name, key)).await?;
-        let (name, target) = self.place()?.backend.cache.read(|view| targets::find(view, name))?;
-        Ok(Response::new(targets::shown(&name, &target)))
+        self.change_backup_settings(|view| targets::confirm_key(view, name, key))
+            .await?;
+        let (name, target) = self.member()?.backend.cache.read(|view| targets::find(view, name))?;
+        Ok(Response::new(targets::target_to_api(&name, &target)))
     }
 
     async fn remove_backup_target(
         &self,
         request: Request<RemoveBackupTargetRequest>,
     ) -> Result<Response<BackupSettings>, Status> {
-        self.change_backups(|view| targets::remove(view, &request.get_ref().name))
+        self.change_backup_settings(|view| targets::remove(view, &request.get_ref().name))
             .await
     }
 
@@ -139,7 +140,7 @@ impl BackupService for Api {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let choose = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.name)?;
-            let work = RepositoryWork::Check {
+            let work = RepositoryTask::Check {
                 reads_data: request.reads_data,
             };
             // This server may be a witness.
@@ -147,11 +148,13 @@ impl BackupService for Api {
             let host = hosts.min_by_key(|host| *host != backend.host).unwrap_or(backend.host);
             Ok((Task::Repository { target, work }, host))
         };
-        Ok(Response::new(begin(&backend, &Asked::new("", "", &())?, choose).await?))
+        Ok(Response::new(
+            submit(&backend, &IdempotencyKey::new("", "", &())?, choose).await?,
+        ))
     }
 
     async fn set_backup_plan(&self, request: Request<api::BackupPlan>) -> Result<Response<BackupSettings>, Status> {
-        self.change_backups(|view| targets::set_plan(view, request.get_ref()))
+        self.change_backup_settings(|view| targets::set_plan(view, request.get_ref()))
             .await
     }
 
@@ -159,7 +162,7 @@ impl BackupService for Api {
         &self,
         request: Request<DeleteBackupPlanRequest>,
     ) -> Result<Response<BackupSettings>, Status> {
-        self.change_backups(|view| targets::delete_plan(view, &request.get_ref().name))
+        self.change_backup_settings(|view| targets::delete_plan(view, &request.get_ref().name))
             .await
     }
 
@@ -183,15 +186,16 @@ impl BackupService for Api {
         backend.catch_up().await?;
         let mut states: Vec<api::BackupState> = backend.cache.read(|view| {
             let only = (!id.is_empty()).then(|| backend.find_vm(view, id)).transpose()?;
-            let is_meant = |record: &&VmRecord| {
-                let is_seen = backend.scope.sees(view, record.id()) && only.is_none_or(|only| only == record.id());
-                is_seen && backups::is_worth_saving(record)
+            let matches_filter = |record: &&VmRecord| {
+                let is_visible =
+                    backend.scope.can_see(view, record.id()) && only.is_none_or(|only| only == record.id());
+                is_visible && backups::has_data_to_back_up(record)
             };
             let problems = backups::problems(view, wall_ms());
             Ok::<_, ApiError>(
                 view.vm_records()
-                    .filter(is_meant)
-                    .flat_map(|record| states_of(view, record, &problems))
+                    .filter(matches_filter)
+                    .flat_map(|record| backup_states(view, record, &problems))
                     .collect(),
             )
         })?;
@@ -201,13 +205,15 @@ impl BackupService for Api {
 
     async fn create_backup(&self, request: Request<CreateBackupRequest>) -> Result<Response<Operation>, Status> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
-        let asked = Asked::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
+        let idempotency_key = IdempotencyKey::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.target)?;
-            backend.scope.refuse_uncounted(view, "create backups")?;
-            Ok(DiskWork::Backup { target, plan: None })
+            backend.scope.require_no_disk_quota(view, "create backups")?;
+            Ok(DiskTask::Backup { target, plan: None })
         };
-        Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))
+        Ok(Response::new(
+            submit_for_vm(&backend, (&idempotency_key, &request.id), work).await?,
+        ))
     }
 
     async fn list_backups(
@@ -215,18 +221,18 @@ impl BackupService for Api {
         request: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, mut backups) = list(&*self.place()?.local, &backend, &request.target).await?;
+        let (target, mut backups) = list(&*self.member()?.local, &backend, &request.target).await?;
         backend.cache.read(|view| {
             let id = request.id.as_str();
             let known = backend.find_vm(view, id).ok();
             // Also those of an earlier VM with this name.
-            let is_meant = |backup: &Backup| {
+            let matches_filter = |backup: &Backup| {
                 [String::new(), backup.name.clone(), backup.vm.to_string()]
                     .iter()
                     .any(|it| it == id)
             };
-            let is_seen = |backup: &Backup| !backend.scope.is_limited() || backend.scope.sees(view, backup.vm);
-            backups.retain(|backup| is_seen(backup) && (known == Some(backup.vm) || is_meant(backup)));
+            let is_visible = |backup: &Backup| !backend.scope.is_limited() || backend.scope.can_see(view, backup.vm);
+            backups.retain(|backup| is_visible(backup) && (known == Some(backup.vm) || matches_filter(backup)));
         });
         let shown = |backup: Backup| VmBackup {
             id: backup.id,
@@ -248,15 +254,15 @@ impl BackupService for Api {
         request: Request<DeleteBackupRequest>,
     ) -> Result<Response<DeleteBackupResponse>, Status> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, saved) = restore::describe(&*self.place()?.local, &backend, &request.target, &request.id).await?;
+        let (target, saved) = restore::describe(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
         let repository = targets::repository(&backend, &target)?;
-        self.place()?.local.delete_backup(&repository, id.clone()).await?;
+        self.member()?.local.delete_backup(&repository, id.clone()).await?;
         let forget = |state: &mut BackupState| {
             state.last.take_if(|last| last.id == id);
             state.booted.take_if(|booted| booted.id == id);
         };
-        let exists = |view: &ClusterView| snapshots::of(view, vm).backups.contains_key(&target);
+        let exists = |view: &ClusterView| snapshots::restore_points(view, vm).backups.contains_key(&target);
         backend
             .change(|view| Ok(exists(view).then(|| edit_state(view, vm, &target, forget))))
             .await?;
@@ -265,19 +271,21 @@ impl BackupService for Api {
 
     async fn test_backup(&self, request: Request<TestBackupRequest>) -> Result<Response<Operation>, Status> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
-        let asked = Asked::new("TestBackup", &std::mem::take(&mut request.request_id), &request)?;
+        let idempotency_key = IdempotencyKey::new("TestBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.target)?;
             restore::last_backup(view, backend.find_vm(view, &request.id)?, &target)?;
-            backend.scope.refuse_uncounted(view, "test backups")?;
-            Ok(DiskWork::Test { target })
+            backend.scope.require_no_disk_quota(view, "test backups")?;
+            Ok(DiskTask::Test { target })
         };
-        Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))
+        Ok(Response::new(
+            submit_for_vm(&backend, (&idempotency_key, &request.id), work).await?,
+        ))
     }
 
     async fn restore_backup(&self, request: Request<RestoreBackupRequest>) -> Result<Response<Operation>, Status> {
         Ok(Response::new(
-            restore::begin(&*self.place()?.local, &self.backend(&request)?, request.into_inner()).await?,
+            restore::begin(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await?,
         ))
     }
 
@@ -286,7 +294,12 @@ impl BackupService for Api {
         request: Request<RestoreSettingsRequest>,
     ) -> Result<Response<RestoreSettingsResponse>, Status> {
         Ok(Response::new(
-            settings::restore(&*self.place()?.local, &self.backend(&request)?, &request.get_ref().name).await?,
+            settings::restore(
+                &*self.member()?.local,
+                &self.backend(&request)?,
+                &request.get_ref().name,
+            )
+            .await?,
         ))
     }
 }

@@ -6,25 +6,25 @@ use std::collections::BTreeMap;
 
 use plasmavmc_core::backups;
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::restored::Purpose;
+use plasmavmc_core::backups::restored::RestoreMode;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
-use plasmavmc_store::{Entry, Key, TheCluster, Transaction};
-use plasmavmc_types::{Network, PowerWanted, Saved, VmId, VmRecord, VmSpec};
+use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
+use plasmavmc_types::{BackupManifest, DesiredPower, Network, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
-use super::refused;
+use super::rejection_error;
 use super::restore::{describe, new_record};
 use super::service::list;
 use crate::{ApiError, Backend, LocalHost};
 
-const VM: &str = "vm.json";
+const VM_FILE: &str = "vm.json";
 /// Values by their keys, as `plasmavmc kv` shows them.
-const CLUSTER: &str = "cluster.json";
+const CLUSTER_FILE: &str = "cluster.json";
 
 /// The files that describe a VM, whose disks were sealed with this specification, and its cluster.
-pub fn files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Vec<u8>); 2], ApiError> {
+pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Vec<u8>); 2], ApiError> {
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
     let record = record
         .ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?
@@ -33,7 +33,7 @@ pub fn files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Ve
     let vms = view
         .vm_records()
         .filter(|record| !record.is_deleted() && !backups::is_temporary(record));
-    let keys = [Key::CONFIG, Key::Alerts(TheCluster)]
+    let keys = [Key::CONFIG, Key::Alerts(SingletonId)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
         .chain(view.images.keys().cloned().map(Key::Image))
@@ -51,18 +51,21 @@ pub fn files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Ve
     let values: BTreeMap<String, Value> = keys.filter_map(value).collect();
     let internal = |error: serde_json::Error| ApiError::Internal(error.to_string());
     Ok([
-        (VM.to_owned(), serde_json::to_vec_pretty(&record).map_err(internal)?),
         (
-            CLUSTER.to_owned(),
+            VM_FILE.to_owned(),
+            serde_json::to_vec_pretty(&record).map_err(internal)?,
+        ),
+        (
+            CLUSTER_FILE.to_owned(),
             serde_json::to_vec_pretty(&values).map_err(internal)?,
         ),
     ])
 }
 
-fn parsed<T: serde::de::DeserializeOwned>(saved: &Saved, file: &str) -> Result<T, ApiError> {
+fn parse_file<T: serde::de::DeserializeOwned>(saved: &BackupManifest, file: &str) -> Result<T, ApiError> {
     let bytes = saved.files.get(file).map(Vec::as_slice).unwrap_or_default();
     serde_json::from_slice(bytes).map_err(|error| {
-        refused(
+        rejection_error(
             Code::FailedPrecondition,
             "REPOSITORY_DAMAGED",
             format!("{file}: {error}"),
@@ -70,8 +73,8 @@ fn parsed<T: serde::de::DeserializeOwned>(saved: &Saved, file: &str) -> Result<T
     })
 }
 
-pub fn record_in(saved: &Saved) -> Result<VmRecord, ApiError> {
-    parsed(saved, VM)
+pub fn saved_record(saved: &BackupManifest) -> Result<VmRecord, ApiError> {
+    parse_file(saved, VM_FILE)
 }
 
 pub async fn restore(
@@ -81,7 +84,7 @@ pub async fn restore(
 ) -> Result<RestoreSettingsResponse, ApiError> {
     let (target, all) = list(host, backend, target).await?;
     let none = || {
-        refused(
+        rejection_error(
             Code::NotFound,
             "BACKUP_NOT_FOUND",
             format!("backup target {target} contains no backups"),
@@ -89,7 +92,7 @@ pub async fn restore(
     };
     let (_, saved) = describe(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
     let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
-    for (key, value) in parsed::<BTreeMap<String, Value>>(&saved, CLUSTER)? {
+    for (key, value) in parse_file::<BTreeMap<String, Value>>(&saved, CLUSTER_FILE)? {
         match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {
             Some(entry) => entries.push(entry),
             None => answer.notes.push(format!("skipped {key}: this version cannot read it")),
@@ -97,7 +100,7 @@ pub async fn restore(
     }
     // VMs need their networks.
     entries.sort_by_key(|entry| matches!(entry, Entry::VmRecord(..)));
-    let mut gone = Vec::new();
+    let mut skipped_plans = Vec::new();
     for entry in entries {
         match entry {
             Entry::VmRecord(vm, record) if !record.spec().own_volumes().is_empty() => {
@@ -109,18 +112,18 @@ pub async fn restore(
                         .then(|| MissingVm {
                             name: record.spec().name.to_string(),
                             backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
-                            was_on: record.power() == PowerWanted::On,
+                            was_on: record.power() == DesiredPower::On,
                         }),
                 );
             }
-            Entry::BackupPlan(name, plan) if plan.target != target => gone.push((name, plan)),
-            entry => match backend.change_to(|view| add(view, &entry)).await {
+            Entry::BackupPlan(name, plan) if plan.target != target => skipped_plans.push((name, plan)),
+            entry => match backend.change_returning(|view| restore_entry(view, &entry)).await {
                 Ok(note) => answer.notes.extend(note),
                 Err(error) => answer.notes.push(format!("skipped {}: {error}", entry.key())),
             },
         }
     }
-    for (name, plan) in gone {
+    for (name, plan) in skipped_plans {
         answer.notes.push(format!(
             "skipped backup plan {name}: it uses backup target {}",
             plan.target
@@ -130,9 +133,9 @@ pub async fn restore(
 }
 
 /// Creates one thing unless the cluster has it, and says so.
-fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option<String>), ApiError> {
+fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option<String>), ApiError> {
     let (key, write) = (entry.key(), Transaction::new());
-    let is_there = view.get(&key).is_some();
+    let exists = view.get(&key).is_some();
     let replace = |entry: Entry| {
         Transaction::new()
             .expect(key.clone(), view.revision_of(&key))
@@ -148,12 +151,12 @@ fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option
             (replace(config.into()), "the SSH keys for new VMs".to_owned())
         }
         Entry::Network(name, network) => {
-            let Some(write) = with_network(view, network)? else {
+            let Some(write) = restore_network(view, network)? else {
                 return Ok((None, None));
             };
             (write, format!("network {name}"))
         }
-        _ if is_there => return Ok((None, None)),
+        _ if exists => return Ok((None, None)),
         Entry::Image(name, image) => {
             return Ok((
                 None,
@@ -165,17 +168,17 @@ fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option
             ));
         }
         Entry::VmRecord(vm, old) => {
-            let spec = restored::adapted(
+            let spec = restored::adapt_spec(
                 view,
                 (old.spec(), &Default::default()),
                 (*vm, &old.spec().name),
-                Purpose::Same,
+                RestoreMode::Original,
             )?
             .spec;
             // The old cluster may still write to files that are named by path.
-            let (power, what) = match spec.written_disks().next() {
+            let (power, what) = match spec.writable_disks().next() {
                 Some(_) => (
-                    PowerWanted::Off,
+                    DesiredPower::Off,
                     "remains stopped because its disks are not managed by the cluster",
                 ),
                 None => (old.power(), "has no disks"),
@@ -194,15 +197,15 @@ fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option
 
 /// A new cluster has networks of the usual names. They give way as long as no VM uses them, because the restored VMs
 /// have addresses in the old ones. `None`: nothing has to change.
-fn with_network(view: &ClusterView, network: &Network) -> Result<Option<Transaction>, ApiError> {
+fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Transaction>, ApiError> {
     let (name, key) = (&network.name, Key::Network(network.name.clone()));
     let uses = |record: &VmRecord| {
         let mut nics = record.spec().nics.iter();
         nics.any(|nic| matches!(&nic.network, plasmavmc_types::NicNetwork::Named(named) if named == name))
     };
     // Which bridges the new hosts have is for them to say.
-    let stays = |known: &Network| known == network || network.private().is_none() || view.vm_records().any(uses);
-    if view.networks.get(name).is_some_and(|known| stays(&known.value)) {
+    let stays = |existing: &Network| existing == network || network.private().is_none() || view.vm_records().any(uses);
+    if view.networks.get(name).is_some_and(|existing| stays(&existing.value)) {
         return Ok(None);
     }
     let mut others = view
@@ -217,7 +220,7 @@ fn with_network(view: &ClusterView, network: &Network) -> Result<Option<Transact
         })
     };
     match others.find(collides) {
-        Some(other) => Err(refused(
+        Some(other) => Err(rejection_error(
             Code::FailedPrecondition,
             "NETWORK_COLLIDES",
             format!("conflicts with network {}", other.name),

@@ -11,44 +11,44 @@ use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, Back
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, Checks, Keep, LabelKey, LabelValue, Repository, ShortName, VmId, VmName,
+    BackupPlan, BackupTarget, LabelKey, LabelValue, Repository, Retention, ShortName, Validator, VmId, VmName,
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::{name_in, refused};
+use super::{parse_name, rejection_error};
 use crate::{ApiError, Backend, LocalHost};
 
 /// 190 bits.
-const KEY_LETTERS: usize = 32;
+const KEY_LENGTH: usize = 32;
 /// A backup takes some seconds even if nothing has changed.
-const SHORTEST_S: u64 = 60;
-const MOST_AT_ONCE: u32 = 16;
+const MIN_INTERVAL_S: u64 = 60;
+const MAX_CONCURRENCY: u32 = 16;
 const UTC: &str = "UTC";
 
 /// The target that a caller names, or else the only one.
 pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget), ApiError> {
-    let mut meant = view
+    let mut matching = view
         .backup_targets
         .iter()
         .filter(|(name, _)| text.is_empty() || name.as_str() == text);
     let names: Vec<&str> = view.backup_targets.keys().map(ShortName::as_str).collect();
-    let message = match (meant.next(), meant.next()) {
+    let message = match (matching.next(), matching.next()) {
         (Some((name, target)), None) => return Ok((name.clone(), target.value.clone())),
         (None, _) if names.is_empty() => "no backup target is configured: add one first".to_owned(),
         (None, _) => format!("backup target {text} not found (available: {})", names.join(", ")),
         (Some(_), Some(_)) => format!("multiple backup targets exist: specify one of {}", names.join(", ")),
     };
-    Err(refused(Code::NotFound, "TARGET_NOT_FOUND", message))
+    Err(rejection_error(Code::NotFound, "TARGET_NOT_FOUND", message))
 }
 
 pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, ApiError> {
     Ok(backend.cache.read(|view| find(view, target.as_str()))?.1.repository)
 }
 
-pub fn shown(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
+pub fn target_to_api(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
     api::BackupTarget {
         name: name.to_string(),
-        url: target.repository.shown_url(),
+        url: target.repository.redacted_url(),
         is_append_only: target.is_append_only,
         is_key_confirmed: target.is_key_confirmed,
         problem: target.problem.clone(),
@@ -74,13 +74,13 @@ pub fn settings(view: &ClusterView) -> BackupSettings {
         keep_monthly: plan.keep.monthly,
         keep_yearly: plan.keep.yearly,
         test_every_s: plan.test_every_s.map_or(0, NonZeroU64::get),
-        at_once: plan.at_once.get(),
+        parallel: plan.parallel.get(),
     };
     BackupSettings {
         targets: view
             .backup_targets
             .iter()
-            .map(|(name, target)| shown(name, &target.value))
+            .map(|(name, target)| target_to_api(name, &target.value))
             .collect(),
         plans: view
             .backup_plans
@@ -95,33 +95,33 @@ pub async fn add(
     backend: &Backend,
     request: AddBackupTargetRequest,
 ) -> Result<AddBackupTargetResponse, ApiError> {
-    let (name, is_given) = (name_in("name", &request.name)?, !request.key.is_empty());
+    let (name, is_given) = (parse_name("name", &request.name)?, !request.key.is_empty());
     let repository = Repository {
         url: request.url,
         key: if is_given {
             request.key
         } else {
-            Alphanumeric.sample_string(&mut rand::rng(), KEY_LETTERS)
+            Alphanumeric.sample_string(&mut rand::rng(), KEY_LENGTH)
         },
         credentials: request.credentials,
     };
     // With its key, a target may be given again, for example with another address or other credentials.
     let check = |view: &ClusterView| match view.backup_targets.get(&name) {
-        Some(known) if known.value.repository.key != repository.key => {
+        Some(existing) if existing.value.repository.key != repository.key => {
             let message = format!(
                 "backup target {name} already exists: choose another name, or specify its key \
                      to update it"
             );
-            Err(refused(Code::FailedPrecondition, "TARGET_EXISTS", message))
+            Err(rejection_error(Code::FailedPrecondition, "TARGET_EXISTS", message))
         }
-        known => Ok(known.map(|known| known.revision)),
+        existing => Ok(existing.map(|existing| existing.revision)),
     };
     backend.catch_up().await?;
     let is_new = backend.cache.read(check)?.is_none();
     open_or_create(host, &repository, is_given).await?;
     let stale = |view: &ClusterView| -> Vec<VmId> {
         let vms = view.vms.keys().copied();
-        vms.filter(|vm| is_new && snapshots::of(view, *vm).backups.contains_key(&name))
+        vms.filter(|vm| is_new && snapshots::restore_points(view, *vm).backups.contains_key(&name))
             .collect()
     };
     // An earlier target of this name may have been another repository.
@@ -144,7 +144,7 @@ pub async fn add(
     };
     backend.change(store).await?;
     Ok(AddBackupTargetResponse {
-        target: Some(shown(&name, &target)),
+        target: Some(target_to_api(&name, &target)),
         key: if is_given { String::new() } else { repository.key },
     })
 }
@@ -160,21 +160,21 @@ async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: 
         Err(ApiError::Rejected(rejection)) if rejection.reason == "WRONG_KEY" && !has_key => {
             let message = format!(
                 "a repository already exists at {}: specify its key",
-                repository.shown_url()
+                repository.redacted_url()
             );
-            Err(refused(Code::FailedPrecondition, "WRONG_KEY", message))
+            Err(rejection_error(Code::FailedPrecondition, "WRONG_KEY", message))
         }
         opened => opened,
     }
 }
 
-pub fn confirm(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
+pub fn confirm_key(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
     let (name, target) = find(view, name)?;
     match target.repository.key == key {
         true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
             target.is_key_confirmed = true
         })),
-        false => Err(refused(
+        false => Err(rejection_error(
             Code::FailedPrecondition,
             "WRONG_KEY",
             "wrong key for the repository".to_owned(),
@@ -183,7 +183,7 @@ pub fn confirm(view: &ClusterView, name: &str, key: &str) -> Result<Transaction,
 }
 
 pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
-    let (name, _) = find(view, name_in("name", name)?.as_str())?;
+    let (name, _) = find(view, parse_name("name", name)?.as_str())?;
     let mut plans = view.backup_plans.iter();
     let why = match plans.find(|(_, plan)| plan.value.target == name) {
         Some((plan, _)) => format!("backup target {name} is in use by backup plan {plan}: delete the plan first"),
@@ -192,7 +192,7 @@ pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
         }
         None => return Ok(delete(view, Key::BackupTarget(name))),
     };
-    Err(refused(Code::FailedPrecondition, "TARGET_IN_USE", why))
+    Err(rejection_error(Code::FailedPrecondition, "TARGET_IN_USE", why))
 }
 
 fn delete(view: &ClusterView, key: Key) -> Transaction {
@@ -201,46 +201,51 @@ fn delete(view: &ClusterView, key: Key) -> Transaction {
         .delete(key)
 }
 
-pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transaction, ApiError> {
-    let (name, (target, _)) = (name_in("name", &wanted.name)?, find(view, &wanted.target)?);
-    let mut checks = Checks::of("backup plan");
-    let vm_ids = find_vms(view, &wanted.vms, &mut checks);
-    let time_zone = Some(wanted.time_zone.clone()).filter(|zone| !zone.is_empty() && zone != UTC);
+pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Transaction, ApiError> {
+    let (name, (target, _)) = (parse_name("name", &requested.name)?, find(view, &requested.target)?);
+    let mut checks = Validator::new("backup plan");
+    let vm_ids = find_vms(view, &requested.vms, &mut checks);
+    let time_zone = Some(requested.time_zone.clone()).filter(|zone| !zone.is_empty() && zone != UTC);
     checks.require(
         time_zone.as_deref().is_none_or(|zone| utc_offset_s(zone).is_some()),
         "time_zone",
-        || format!("must be a time zone such as Europe/Berlin, not {:?}", wanted.time_zone),
+        || {
+            format!(
+                "must be a time zone such as Europe/Berlin, not {:?}",
+                requested.time_zone
+            )
+        },
     );
     let label = |(key, value): (&String, &String)| {
         LabelKey::new(key.as_str()).and_then(|key| Ok((key, LabelValue::new(value.as_str())?)))
     };
-    let labels = checks.take("labels", wanted.labels.iter().map(label).collect());
-    let keep = Keep {
-        last: wanted.keep_last,
-        daily: wanted.keep_daily,
-        weekly: wanted.keep_weekly,
-        monthly: wanted.keep_monthly,
-        yearly: wanted.keep_yearly,
+    let labels = checks.take("labels", requested.labels.iter().map(label).collect());
+    let keep = Retention {
+        last: requested.keep_last,
+        daily: requested.keep_daily,
+        weekly: requested.keep_weekly,
+        monthly: requested.keep_monthly,
+        yearly: requested.keep_yearly,
     };
     for (field, is_right, problem) in [
         (
             "every_s",
-            wanted.every_s >= SHORTEST_S,
-            format!("must be at least {SHORTEST_S} s"),
+            requested.every_s >= MIN_INTERVAL_S,
+            format!("must be at least {MIN_INTERVAL_S} s"),
         ),
         (
             "keep_last",
-            keep != Keep::default(),
+            keep != Retention::default(),
             "or another retention count must be greater than 0".to_owned(),
         ),
         (
-            "at_once",
-            wanted.at_once <= MOST_AT_ONCE,
-            format!("must be at most {MOST_AT_ONCE}"),
+            "parallel",
+            requested.parallel <= MAX_CONCURRENCY,
+            format!("must be at most {MAX_CONCURRENCY}"),
         ),
     ] {
         if !is_right {
-            checks.refuse(field, problem);
+            checks.reject(field, problem);
         }
     }
     let plan = checks.finish(BackupPlan {
@@ -251,13 +256,13 @@ pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transact
         created_at_ms: view
             .backup_plans
             .get(&name)
-            .map_or(Some(wall_ms()), |known| known.value.created_at_ms),
+            .map_or(Some(wall_ms()), |existing| existing.value.created_at_ms),
         labels: labels.unwrap_or_default(),
-        every_s: NonZeroU64::new(wanted.every_s).unwrap_or(NonZeroU64::MIN),
-        at_s: wanted.at_s,
+        every_s: NonZeroU64::new(requested.every_s).unwrap_or(NonZeroU64::MIN),
+        at_s: requested.at_s,
         keep,
-        test_every_s: NonZeroU64::new(wanted.test_every_s),
-        at_once: NonZeroU32::new(wanted.at_once).unwrap_or(NonZeroU32::MIN),
+        test_every_s: NonZeroU64::new(requested.test_every_s),
+        parallel: NonZeroU32::new(requested.parallel).unwrap_or(NonZeroU32::MIN),
     })?;
     let keys = [Key::BackupPlan(name.clone()), Key::BackupTarget(target)].into_iter();
     let write = keys.fold(Transaction::new(), |write, key| {
@@ -266,7 +271,7 @@ pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transact
     Ok(write.put(Entry::BackupPlan(name, plan)))
 }
 
-fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeMap<VmName, VmId> {
+fn find_vms(view: &ClusterView, names: &[String], checks: &mut Validator) -> BTreeMap<VmName, VmId> {
     let mut found = BTreeMap::new();
     for (index, text) in names.iter().enumerate() {
         match VmName::new(text.as_str())
@@ -274,7 +279,7 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeM
             .and_then(|name| view.names.get_key_value(&name))
         {
             Some((name, vm)) => drop(found.insert(name.clone(), vm.value)),
-            None => checks.refuse(
+            None => checks.reject(
                 format!("vms[{index}]"),
                 format!("refers to VM {text}, which does not exist"),
             ),
@@ -284,10 +289,10 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeM
 }
 
 pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
-    let name = name_in("name", name)?;
+    let name = parse_name("name", name)?;
     let message = format!("backup plan {name} not found");
     match view.backup_plans.contains_key(&name) {
         true => Ok(delete(view, Key::BackupPlan(name))),
-        false => Err(refused(Code::NotFound, "PLAN_NOT_FOUND", message)),
+        false => Err(rejection_error(Code::NotFound, "PLAN_NOT_FOUND", message)),
     }
 }

@@ -17,91 +17,91 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::operations;
-use plasmavmc_core::operations::environments::what_exists;
+use plasmavmc_core::operations::environments::without_missing_objects;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse};
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Key, Running};
+use plasmavmc_store::{Key, RunningOperation};
 use plasmavmc_types::{Environment, EnvironmentObject, OperationId, Role, ShortName, Task};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::EnvironmentError;
-use super::outside::Outside;
-use super::plan::{Change, Plan, Work, plan};
-use super::progress::Progress;
+use super::effects::ApplyEffects;
+use super::plan::{ApiAction, RenderedChange, RenderedPlan, plan};
+use super::progress::ApplyTracker;
 use crate::backend::Backend;
 use crate::caller::Identity;
 use crate::error::ApiError;
 
 /// The most environments that one server works on.
-const AT_ONCE: usize = 32;
+const MAX_APPLIES: usize = 32;
 /// The most of these that one limited user has.
-const AT_ONCE_PER_USER: usize = 4;
+const MAX_APPLIES_PER_USER: usize = 4;
 /// How many calls one of them makes at the same time, and how many scripts it runs.
-const CALLS: usize = 8;
+const MAX_CONCURRENT_CALLS: usize = 8;
 
-pub type Output = BoxStream<'static, Result<ApplyEnvironmentResponse, Status>>;
+pub type ApplyStream = BoxStream<'static, Result<ApplyEnvironmentResponse, Status>>;
 
 pub async fn apply(
     backend: Backend,
     caller: &Identity,
-    outside: Arc<dyn Outside>,
+    effects: Arc<dyn ApplyEffects>,
     request: ApplyEnvironmentRequest,
-) -> Result<Output, ApiError> {
-    let asked = request.plan.unwrap_or_default();
-    let plan = plan(&backend, caller.role, &*outside, &asked).await?;
+) -> Result<ApplyStream, ApiError> {
+    let plan_request = request.plan.unwrap_or_default();
+    let plan = plan(&backend, caller.role, &*effects, &plan_request).await?;
     if !request.digest.is_empty() && request.digest != plan.digest {
         return Err(EnvironmentError::PlanChanged.into());
     }
-    if let Some(needs) = plan.changes.iter().find(|change| !change.shown.needs.is_empty()) {
-        let error = EnvironmentError::Needs {
+    if let Some(needs) = plan.changes.iter().find(|change| !change.summary.needs.is_empty()) {
+        let error = EnvironmentError::OptionRequired {
             what: title(needs),
-            needs: needs.shown.needs.clone(),
-            reason: needs.shown.reason.clone(),
+            needs: needs.summary.needs.clone(),
+            reason: needs.summary.reason.clone(),
         };
         return Err(error.into());
     }
     let first = ApplyEnvironmentResponse {
-        plan: Some(plan.shown()),
+        plan: Some(plan.to_api()),
         ..Default::default()
     };
     if plan.changes.is_empty() {
         return Ok(stream::iter([Ok(first)]).boxed());
     }
     let permit = backend.watch_permit()?;
-    let running = begin(&backend, &plan, &caller.who).await?;
+    let running = begin(&backend, &plan, &caller.name).await?;
     let id = running.id;
-    let run = Run {
+    let run = ApplyRun {
         id,
         running,
         name: plan.name,
         role: caller.role,
-        force: asked.force,
-        progress: Progress::of(plan.changes.len()),
+        force: plan_request.force,
+        progress: ApplyTracker::new(plan.changes.len()),
         changes: plan.changes,
-        outside,
-        room: Semaphore::new(CALLS),
-        script_room: Semaphore::new(CALLS),
+        effects,
+        call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
+        script_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
         backend,
     };
     let first = ApplyEnvironmentResponse {
         operation: id.to_string(),
         ..first
     };
-    let output = run.progress.follow(first, permit);
-    run.backend.engine.clone().spawn(run.finish());
+    let output = run.progress.subscribe(first, permit);
+    run.backend.engine.clone().spawn(run.execute());
     Ok(output)
 }
 
 /// A change in a few words: `vm web`.
-fn title(change: &Change) -> String {
-    format!("{} {}", change.shown.kind, change.shown.name)
+fn title(change: &RenderedChange) -> String {
+    format!("{} {}", change.summary.kind, change.summary.name)
 }
 
 /// Writes down the operation, and what the environment is about to create: if this server dies, nothing of it is forgotten.
-async fn begin(backend: &Backend, plan: &Plan, who: &str) -> Result<Running, ApiError> {
+async fn begin(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<RunningOperation, ApiError> {
     if backend
         .cache
         .read(|view| view.hosts.get(&backend.host).is_some_and(|host| host.is_witness()))
@@ -109,31 +109,31 @@ async fn begin(backend: &Backend, plan: &Plan, who: &str) -> Result<Running, Api
         return Err(ApiError::Witness);
     }
     let begins = backend.engine.begin(|view, id| {
-        refuse_too_many(backend, view)?;
+        check_apply_limits(backend, view)?;
         let is_same = |task: &Task| matches!(task, Task::ApplyEnvironment { environment } if *environment == plan.name);
         let mut jobs = view.operations.values().map(|job| &job.value);
-        let known = view.environments.get(&plan.name);
-        if let Some(other) = jobs.find(|job| is_same(&job.task) && !job.is_ended()) {
+        let existing = view.environments.get(&plan.name);
+        if let Some(other) = jobs.find(|job| is_same(&job.task) && !job.is_finished()) {
             let environment = plan.name.to_string();
-            let is_own = known.is_some_and(|known| known.value.applied_by == who);
+            let is_own = existing.is_some_and(|existing| existing.value.applied_by == who);
             let error = match is_own || !backend.scope.is_limited() {
-                true => EnvironmentError::UnderWay {
+                true => EnvironmentError::InProgress {
                     environment,
                     operation: other.id,
                 },
-                false => EnvironmentError::Elsewhere(environment),
+                false => EnvironmentError::InProgressByOther(environment),
             };
             return Err(error.into());
         }
-        if known.is_some_and(|known| is_of_others(view, &backend.scope, &known.value)) {
-            return Err(EnvironmentError::OfOthers(plan.name.to_string()).into());
+        if existing.is_some_and(|existing| belongs_to_others(view, &backend.scope, &existing.value)) {
+            return Err(EnvironmentError::OwnedByOther(plan.name.to_string()).into());
         }
         let task = Task::ApplyEnvironment {
             environment: plan.name.clone(),
         };
         let write = backend.admit(view, id, task, backend.host)?;
-        let mut next = match known {
-            Some(known) => what_exists(view, &known.value),
+        let mut next = match existing {
+            Some(existing) => without_missing_objects(view, &existing.value),
             None => Environment {
                 name: plan.name.clone(),
                 objects: BTreeSet::new(),
@@ -144,60 +144,62 @@ async fn begin(backend: &Backend, plan: &Plan, who: &str) -> Result<Running, Api
         };
         next.objects.extend(plan.creates.iter().cloned());
         (next.applied_at_ms, next.applied_by) = (wall_ms(), who.to_owned());
-        Ok(write.expect_seen(Key::Environment(plan.name.clone()), known).put(next))
+        Ok(write
+            .expect_seen(Key::Environment(plan.name.clone()), existing)
+            .put(next))
     });
     begins.await
 }
 
-fn refuse_too_many(backend: &Backend, view: &ClusterView) -> Result<(), ApiError> {
+fn check_apply_limits(backend: &Backend, view: &ClusterView) -> Result<(), ApiError> {
     let applying = || {
         view.unfinished_operations()
             .filter(|it| matches!(it.task, Task::ApplyEnvironment { .. }) && it.host() == Some(backend.host))
     };
-    if applying().count() >= AT_ONCE {
+    if applying().count() >= MAX_APPLIES {
         return Err(ApiError::TooManyRequests);
     }
     if backend.scope.is_limited()
-        && applying().filter(|it| it.requester == backend.requester).count() >= AT_ONCE_PER_USER
+        && applying().filter(|it| it.requester == backend.requester).count() >= MAX_APPLIES_PER_USER
     {
-        return Err(EnvironmentError::TooMany(AT_ONCE_PER_USER).into());
+        return Err(EnvironmentError::TooManyApplies(MAX_APPLIES_PER_USER).into());
     }
     Ok(())
 }
 
 /// Whether an environment has VMs, and the caller sees none of them. Applying it would keep its owners waiting.
-fn is_of_others(view: &ClusterView, scope: &Scope, known: &Environment) -> bool {
-    let objects = what_exists(view, known).objects;
+fn belongs_to_others(view: &ClusterView, scope: &Scope, existing: &Environment) -> bool {
+    let objects = without_missing_objects(view, existing).objects;
     let mut vms = objects.iter().filter_map(|object| match object {
         EnvironmentObject::Vm { id, .. } => Some(*id),
         _ => None,
     });
-    vms.clone().next().is_some() && !vms.any(|vm| scope.sees(view, vm))
+    vms.clone().next().is_some() && !vms.any(|vm| scope.can_see(view, vm))
 }
 
 /// The work on one environment.
-struct Run {
+struct ApplyRun {
     id: OperationId,
-    running: Running,
+    running: RunningOperation,
     name: ShortName,
     role: Role,
     /// Whether the plug of VMs may be pulled whose guests do not power off.
     force: bool,
-    progress: Progress,
-    changes: Vec<Change>,
-    outside: Arc<dyn Outside>,
+    progress: ApplyTracker,
+    changes: Vec<RenderedChange>,
+    effects: Arc<dyn ApplyEffects>,
     /// Limits the calls at the same time.
-    room: Semaphore,
+    call_permits: Semaphore,
     /// The same for scripts in guests, which may take long.
-    script_room: Semaphore,
+    script_permits: Semaphore,
     backend: Backend,
 }
 
-impl Run {
-    async fn finish(self) {
+impl ApplyRun {
+    async fn execute(self) {
         let work = async {
-            self.report();
-            self.work().await;
+            self.report_progress();
+            self.apply_stages().await;
             self.outcome()?;
             Ok(String::new())
         };
@@ -207,14 +209,18 @@ impl Run {
             .await
             .map_err(|error| match error.reason.as_str() {
                 operations::CANCELLED => EnvironmentError::Cancelled(self.name.to_string()).into(),
-                operations::HOST_LOST => EnvironmentError::Lost(self.name.to_string()).into(),
+                operations::HOST_LOST => EnvironmentError::HostLost(self.name.to_string()).into(),
                 _ => ApiError::Failed(error),
             });
         self.progress.end(ended.map(drop).map_err(Status::from));
     }
 
-    fn report(&self) {
-        let step = format!("{} of {} changes finished", self.progress.ended(), self.changes.len());
+    fn report_progress(&self) {
+        let step = format!(
+            "{} of {} changes finished",
+            self.progress.finished_count(),
+            self.changes.len()
+        );
         self.running.reporter.step(step, 0);
     }
 
@@ -229,39 +235,44 @@ impl Run {
         };
         let failed = format!("{}: {why}{more}", title(&self.changes[*first]));
         let environment = self.name.to_string();
-        Err(EnvironmentError::NotComplete { environment, failed }.into())
+        Err(EnvironmentError::Incomplete { environment, failed }.into())
     }
 
-    async fn work(&self) {
+    async fn apply_stages(&self) {
         for stage in 0..=2 {
             let has_failed = !self.progress.failures().is_empty();
             let changes = self.changes.iter().enumerate();
-            let changes = changes.filter(|(_, change)| change.work.stage() == stage);
+            let changes = changes.filter(|(_, change)| change.action.stage() == stage);
             if has_failed {
                 let why = "not deleted because other changes failed";
-                changes.for_each(|(at, _)| self.progress.tell(at, State::Skipped, why));
+                changes.for_each(|(index, _)| self.progress.report(index, State::Skipped, why));
                 continue;
             }
-            let works: Vec<_> = changes.map(|(at, change)| self.change(at, change).boxed()).collect();
+            let works: Vec<_> = changes
+                .map(|(index, change)| self.apply_change(index, change).boxed())
+                .collect();
             join_all(works).await;
         }
     }
 
-    async fn change(&self, at: usize, change: &Change) {
-        if let Err(failed) = self.progress.ready(&change.after).await {
+    async fn apply_change(&self, index: usize, change: &RenderedChange) {
+        if let Err(failed) = self.progress.wait_for_prerequisites(&change.after).await {
             let why = format!("{} failed", title(&self.changes[failed]));
-            self.progress.tell(at, State::Skipped, why);
+            self.progress.report(index, State::Skipped, why);
             return;
         }
-        self.progress.tell(at, State::Running, "");
-        let outcome = match &change.work {
-            Work::Run(script) => self.script(at, script).await,
-            work => self.carry_out(at, work).await.map_err(|status| (status, String::new())),
+        self.progress.report(index, State::Running, "");
+        let outcome = match &change.action {
+            ApiAction::RunScript(script) => self.run_script(index, script).await,
+            work => self
+                .execute_action(index, work)
+                .await
+                .map_err(|status| (status, String::new())),
         };
         match outcome {
-            Ok(text) => self.progress.tell(at, State::Done, text),
-            Err((status, output)) => self.progress.fail(at, &status, output),
+            Ok(text) => self.progress.report(index, State::Done, text),
+            Err((status, output)) => self.progress.fail(index, &status, output),
         }
-        self.report();
+        self.report_progress();
     }
 }

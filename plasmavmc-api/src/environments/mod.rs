@@ -4,18 +4,18 @@
 //!   plan       what has to change until the cluster has what is declared
 //!   apply      carries a plan out, as a job of this server
 //!   progress   how far each change is, for the others and for clients
-//!   outside    images from outside, and programs in guests
+//!   effects    images from outside, and programs in guests
 //! ```
 //! Must never: change anything if the cluster has what is declared, or touch an object that the caller does not see.
 
 pub(super) mod apply;
-pub(super) mod outside;
+pub(super) mod effects;
 mod plan;
 mod progress;
 
 use std::sync::Arc;
 
-use outside::{CallsOf, Outside};
+use effects::{ApiEffects, ApplyEffects};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
@@ -32,35 +32,35 @@ use crate::Api;
 use crate::backend::Backend;
 use crate::caller::Identity;
 use crate::error::{ApiError, EnvironmentError};
-use crate::vms::service::hide_from;
+use crate::vms::service::redact_spec;
 
 pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, ApiError> {
     backend.catch_up().await?;
     let environments = backend.cache.read(|view| {
         let environments = view.environments.values();
         environments
-            .filter_map(|known| shown(&backend.scope, view, &known.value))
+            .filter_map(|stored| environment_to_api(&backend.scope, view, &stored.value))
             .collect()
     });
     Ok(ListEnvironmentsResponse { environments })
 }
 
 /// Whether the caller may hear of an object. Only VMs belong to somebody.
-fn is_seen(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> bool {
+fn is_visible(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> bool {
     match object {
-        EnvironmentObject::Vm { id, .. } => scope.sees(view, *id),
+        EnvironmentObject::Vm { id, .. } => scope.can_see(view, *id),
         EnvironmentObject::Network(_) | EnvironmentObject::Image(_) => true,
     }
 }
 
 /// The environment with the objects that the caller sees. Limited users see only those with VMs of their own.
-fn shown(scope: &Scope, view: &ClusterView, known: &Environment) -> Option<api::Environment> {
+fn environment_to_api(scope: &Scope, view: &ClusterView, stored: &Environment) -> Option<api::Environment> {
     let is_gone =
         |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { id, .. } if !view.vms.contains_key(id));
-    let seen = known
+    let seen = stored
         .objects
         .iter()
-        .filter(|object| is_seen(scope, view, object) && !is_gone(object));
+        .filter(|object| is_visible(scope, view, object) && !is_gone(object));
     let objects = seen.map(|object| {
         let (kind, name) = match object {
             EnvironmentObject::Vm { id, name } => {
@@ -76,12 +76,12 @@ fn shown(scope: &Scope, view: &ClusterView, known: &Environment) -> Option<api::
     let objects: Vec<api::EnvironmentObject> = objects.collect();
     let has_vm = objects.iter().any(|object| object.kind == "vm");
     (has_vm || !scope.is_limited()).then(|| api::Environment {
-        name: known.name.to_string(),
+        name: stored.name.to_string(),
         objects,
-        applied_at_ms: known.applied_at_ms,
+        applied_at_ms: stored.applied_at_ms,
         applied_by: match scope.is_limited() {
             true => String::new(),
-            false => known.applied_by.clone(),
+            false => stored.applied_by.clone(),
         },
     })
 }
@@ -91,43 +91,43 @@ pub(super) async fn forget(backend: &Backend, name: &str) -> Result<(), ApiError
     let unknown = || EnvironmentError::NotFound(name.to_owned());
     let environment = ShortName::new(name).map_err(|_| unknown())?;
     let forgets = backend.change(|view| {
-        let known = view.environments.get(&environment).ok_or_else(unknown)?;
-        shown(&backend.scope, view, &known.value).ok_or_else(unknown)?;
+        let stored = view.environments.get(&environment).ok_or_else(unknown)?;
+        environment_to_api(&backend.scope, view, &stored.value).ok_or_else(unknown)?;
         let key = Key::Environment(environment.clone());
-        let write = Transaction::new().expect(key.clone(), known.revision);
+        let write = Transaction::new().expect(key.clone(), stored.revision);
         if !backend.scope.is_limited() {
             return Ok(Some(write.delete(key)));
         }
-        let mut next = known.value.clone();
+        let mut next = stored.value.clone();
         let is_vm = |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { .. });
         next.objects
-            .retain(|object| !(is_vm(object) && is_seen(&backend.scope, view, object)));
-        next.scripts.retain(|done| !backend.scope.sees(view, done.vm));
+            .retain(|object| !(is_vm(object) && is_visible(&backend.scope, view, object)));
+        next.scripts.retain(|done| !backend.scope.can_see(view, done.vm));
         Ok(Some(write.put(next)))
     });
     forgets.await
 }
 
-pub(super) async fn planned(
+pub(super) async fn preview_plan(
     backend: &Backend,
     role: Role,
-    outside: &dyn Outside,
+    effects: &dyn ApplyEffects,
     request: &PlanEnvironmentRequest,
 ) -> Result<EnvironmentPlan, ApiError> {
-    let mut plan = plan::plan(backend, role, outside, request).await?.shown();
+    let mut plan = plan::plan(backend, role, effects, request).await?.to_api();
     for change in &mut plan.changes {
         let specs = change.vm_before.iter_mut().chain(&mut change.vm_after);
-        specs.for_each(|spec| hide_from(role, spec));
+        specs.for_each(|spec| redact_spec(role, spec));
     }
     Ok(plan)
 }
 
 impl Api {
-    fn calls_of<T>(&self, request: &Request<T>) -> Result<CallsOf, ApiError> {
+    fn effects_for<T>(&self, request: &Request<T>) -> Result<ApiEffects, ApiError> {
         let identity = request.extensions().get::<Identity>().cloned();
         let identity = identity.ok_or_else(|| ApiError::Internal("the request has no caller identity".to_owned()))?;
         let api = self.clone();
-        Ok(CallsOf { api, identity })
+        Ok(ApiEffects { api, identity })
     }
 }
 
@@ -137,22 +137,22 @@ impl EnvironmentService for Api {
         &self,
         request: Request<PlanEnvironmentRequest>,
     ) -> Result<Response<EnvironmentPlan>, Status> {
-        let (backend, calls) = (self.backend(&request)?, self.calls_of(&request)?);
-        let backend = backend.called_by(request.remote_addr());
-        let plan = planned(&backend, calls.identity.role, &calls, request.get_ref()).await?;
+        let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
+        let backend = backend.with_client(request.remote_addr());
+        let plan = preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await?;
         Ok(Response::new(plan))
     }
 
-    type ApplyEnvironmentStream = apply::Output;
+    type ApplyEnvironmentStream = apply::ApplyStream;
 
     async fn apply_environment(
         &self,
         request: Request<ApplyEnvironmentRequest>,
     ) -> Result<Response<Self::ApplyEnvironmentStream>, Status> {
-        let (backend, calls) = (self.backend(&request)?, self.calls_of(&request)?);
-        let backend = backend.called_by(request.remote_addr());
-        let caller = calls.identity.clone();
-        let output = apply::apply(backend, &caller, Arc::new(calls), request.into_inner()).await?;
+        let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
+        let backend = backend.with_client(request.remote_addr());
+        let caller = effects.identity.clone();
+        let output = apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await?;
         Ok(Response::new(output))
     }
 

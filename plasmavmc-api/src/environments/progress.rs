@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use plasmavmc_core::environments::plan::{After, Until};
+use plasmavmc_core::environments::plan::{ChangeStage, Prerequisite};
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentResponse, OperationError};
 use tokio::sync::watch;
@@ -14,33 +14,33 @@ use tonic::Status;
 use tonic_types::StatusExt;
 
 use crate::error::ApiError;
-use crate::shares::Share;
+use crate::permits::ClientPermit;
 
 /// The state of all changes.
 #[derive(Debug)]
-pub struct Progress(watch::Sender<Latest>);
+pub struct ApplyTracker(watch::Sender<ApplyTrackerState>);
 
 #[derive(Debug, Default)]
-struct Latest {
+struct ApplyTrackerState {
     /// Increases with everything that clients see.
     version: u64,
-    changes: Vec<Told>,
+    changes: Vec<ChangeStatus>,
     /// Set once nothing follows.
     end: Option<Result<(), Status>>,
 }
 
 #[derive(Debug, Clone)]
-struct Told {
+struct ChangeStatus {
     version: u64,
-    is_made: bool,
+    is_created: bool,
     state: State,
     text: String,
     error: Option<OperationError>,
 }
 
-impl Told {
-    fn has(&self, until: Until) -> bool {
-        self.state == State::Done || (self.is_made && until == Until::Made)
+impl ChangeStatus {
+    fn has_reached(&self, until: ChangeStage) -> bool {
+        self.state == State::Done || (self.is_created && until == ChangeStage::Created)
     }
 
     fn has_failed(&self) -> bool {
@@ -49,7 +49,7 @@ impl Told {
 }
 
 /// An error, as operations have it.
-pub fn error_of(status: &Status) -> OperationError {
+pub fn to_operation_error(status: &Status) -> OperationError {
     let details = status.get_error_details();
     OperationError {
         code: u32::try_from(i32::from(status.code())).unwrap_or_default(),
@@ -58,58 +58,58 @@ pub fn error_of(status: &Status) -> OperationError {
     }
 }
 
-impl Progress {
-    pub fn of(changes: usize) -> Self {
-        let waits = Told {
+impl ApplyTracker {
+    pub fn new(changes: usize) -> Self {
+        let waits = ChangeStatus {
             version: 0,
-            is_made: false,
+            is_created: false,
             state: State::Waiting,
             text: String::new(),
             error: None,
         };
-        Self(watch::Sender::new(Latest {
+        Self(watch::Sender::new(ApplyTrackerState {
             changes: vec![waits; changes],
-            ..Latest::default()
+            ..ApplyTrackerState::default()
         }))
     }
 
-    fn change(&self, change: usize, edit: impl FnOnce(&mut Told)) {
+    fn update(&self, change: usize, edit: impl FnOnce(&mut ChangeStatus)) {
         self.0.send_modify(|latest| {
             latest.version += 1;
             let version = latest.version;
-            if let Some(told) = latest.changes.get_mut(change) {
-                edit(told);
-                told.version = version;
+            if let Some(entry) = latest.changes.get_mut(change) {
+                edit(entry);
+                entry.version = version;
             }
         });
     }
 
-    pub fn tell(&self, change: usize, state: State, text: impl Into<String>) {
+    pub fn report(&self, change: usize, state: State, text: impl Into<String>) {
         let text = text.into();
-        let is_news = |told: &Told| told.state != state || told.text != text;
-        if self.0.borrow().changes.get(change).is_some_and(is_news) {
-            self.change(change, |told| (told.state, told.text) = (state, text));
+        let is_changed = |entry: &ChangeStatus| entry.state != state || entry.text != text;
+        if self.0.borrow().changes.get(change).is_some_and(is_changed) {
+            self.update(change, |entry| (entry.state, entry.text) = (state, text));
         }
     }
 
     /// Says that the object exists now.
-    pub fn made(&self, change: usize) {
-        self.change(change, |told| told.is_made = true);
+    pub fn mark_created(&self, change: usize) {
+        self.update(change, |entry| entry.is_created = true);
     }
 
     /// `output`: what a script wrote last.
     pub fn fail(&self, change: usize, status: &Status, output: String) {
-        let error = error_of(status);
-        self.change(change, |told| {
-            (told.state, told.text) = (State::Failed, output);
-            told.error = Some(error);
+        let error = to_operation_error(status);
+        self.update(change, |entry| {
+            (entry.state, entry.text) = (State::Failed, output);
+            entry.error = Some(error);
         });
     }
 
     /// Waits for the changes that have to come first. If one of them fails, returns it.
-    pub async fn ready(&self, after: &[After]) -> Result<(), usize> {
-        let verdict = |latest: &Latest| {
-            let lacks = |after: &&After| !latest.changes[after.change].has(after.until);
+    pub async fn wait_for_prerequisites(&self, after: &[Prerequisite]) -> Result<(), usize> {
+        let verdict = |latest: &ApplyTrackerState| {
+            let lacks = |after: &&Prerequisite| !latest.changes[after.change].has_reached(after.until);
             let mut lacking = after.iter().filter(lacks).peekable();
             if lacking.peek().is_none() {
                 return Some(Ok(()));
@@ -124,9 +124,9 @@ impl Progress {
     }
 
     /// How many changes have ended.
-    pub fn ended(&self) -> usize {
+    pub fn finished_count(&self) -> usize {
         let latest = self.0.borrow();
-        let ended = latest.changes.iter().filter(|told| told.state >= State::Done);
+        let ended = latest.changes.iter().filter(|entry| entry.state >= State::Done);
         ended.count()
     }
 
@@ -134,7 +134,7 @@ impl Progress {
     pub fn failures(&self) -> Vec<(usize, String)> {
         let latest = self.0.borrow();
         let failed = latest.changes.iter().enumerate();
-        let failed = failed.filter_map(|(change, told)| Some((change, told.error.as_ref()?.message.clone())));
+        let failed = failed.filter_map(|(change, entry)| Some((change, entry.error.as_ref()?.message.clone())));
         failed.collect()
     }
 
@@ -144,67 +144,67 @@ impl Progress {
     }
 
     /// Everything from now on, for one client.
-    pub fn follow(
+    pub fn subscribe(
         &self,
         first: ApplyEnvironmentResponse,
-        permit: Share,
+        permit: ClientPermit,
     ) -> BoxStream<'static, Result<ApplyEnvironmentResponse, Status>> {
-        let follower = Follower {
+        let subscriber = ProgressSubscriber {
             latest: self.0.subscribe(),
             seen: 0,
-            waiting: [Ok(first)].into(),
-            is_over: false,
+            queue: [Ok(first)].into(),
+            is_finished: false,
             _permit: permit,
         };
-        let next = |mut follower: Follower| async move { Some((follower.next().await?, follower)) };
-        stream::unfold(follower, next).boxed()
+        let next = |mut subscriber: ProgressSubscriber| async move { Some((subscriber.next().await?, subscriber)) };
+        stream::unfold(subscriber, next).boxed()
     }
 }
 
-struct Follower {
-    latest: watch::Receiver<Latest>,
+struct ProgressSubscriber {
+    latest: watch::Receiver<ApplyTrackerState>,
     /// The version that was sent last.
     seen: u64,
-    waiting: VecDeque<Result<ApplyEnvironmentResponse, Status>>,
-    is_over: bool,
-    _permit: Share,
+    queue: VecDeque<Result<ApplyEnvironmentResponse, Status>>,
+    is_finished: bool,
+    _permit: ClientPermit,
 }
 
-impl Follower {
+impl ProgressSubscriber {
     async fn next(&mut self) -> Option<Result<ApplyEnvironmentResponse, Status>> {
         loop {
-            if let Some(next) = self.waiting.pop_front() {
+            if let Some(next) = self.queue.pop_front() {
                 return Some(next);
             }
-            if self.is_over {
+            if self.is_finished {
                 return None;
             }
-            self.take_news();
-            if self.waiting.is_empty() && !self.is_over && self.latest.changed().await.is_err() {
-                self.is_over = true;
+            self.collect_updates();
+            if self.queue.is_empty() && !self.is_finished && self.latest.changed().await.is_err() {
+                self.is_finished = true;
                 return Some(Err(ApiError::Stopping.into()));
             }
         }
     }
 
-    fn take_news(&mut self) {
+    fn collect_updates(&mut self) {
         let latest = self.latest.borrow_and_update();
-        for (change, told) in (0..).zip(&latest.changes) {
-            if told.version <= self.seen {
+        for (change, entry) in (0..).zip(&latest.changes) {
+            if entry.version <= self.seen {
                 continue;
             }
-            self.waiting.push_back(Ok(ApplyEnvironmentResponse {
+            self.queue.push_back(Ok(ApplyEnvironmentResponse {
                 change,
-                state: told.state.into(),
-                text: told.text.clone(),
-                error: told.error.clone(),
+                state: entry.state.into(),
+                text: entry.text.clone(),
+                error: entry.error.clone(),
                 ..Default::default()
             }));
         }
         self.seen = latest.version;
         if let Some(end) = &latest.end {
-            self.is_over = true;
-            self.waiting.extend(end.clone().err().map(Err));
+            self.is_finished = true;
+            self.queue.extend(end.clone().err().map(Err));
         }
     }
 }
@@ -214,45 +214,46 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::shares::Stock;
+    use crate::permits::PermitPool;
 
     #[tokio::test]
     async fn a_slow_client_gets_the_last_state_of_each_change_and_the_end() {
-        let progress = Progress::of(2);
-        let permit = Stock::of(2).take(None).unwrap();
-        let mut client = progress.follow(ApplyEnvironmentResponse::default(), permit);
+        let progress = ApplyTracker::new(2);
+        let permit = PermitPool::new(2).try_acquire(None).unwrap();
+        let mut client = progress.subscribe(ApplyEnvironmentResponse::default(), permit);
         assert!(client.next().await.unwrap().is_ok());
         assert!(client.next().now_or_never().is_none());
         for step in 0..1000 {
-            progress.tell(0, State::Running, format!("step {step}"));
+            progress.report(0, State::Running, format!("step {step}"));
         }
-        progress.tell(0, State::Done, "");
+        progress.report(0, State::Done, "");
         progress.fail(1, &Status::aborted("no"), String::new());
         progress.end(Err(Status::aborted("one has failed")));
         let rest: Vec<_> = client.collect().await;
-        let told = |index: usize| rest[index].as_ref().map(|told| (told.change, told.state())).unwrap();
+        let entry = |index: usize| rest[index].as_ref().map(|entry| (entry.change, entry.state())).unwrap();
         assert_eq!(rest.len(), 3);
-        assert_eq!((told(0), told(1)), ((0, State::Done), (1, State::Failed)));
+        assert_eq!((entry(0), entry(1)), ((0, State::Done), (1, State::Failed)));
         assert_eq!(rest[2].as_ref().unwrap_err().message(), "one has failed");
     }
 
     #[tokio::test]
     async fn a_change_begins_when_those_before_it_are_there_and_not_if_one_fails() {
-        let progress = Progress::of(3);
-        let after = [(0, Until::Made), (1, Until::Done)].map(|(change, until)| After { change, until });
-        assert!(progress.ready(&after).now_or_never().is_none());
-        progress.made(0);
-        progress.made(1);
-        assert!(progress.ready(&after).now_or_never().is_none());
-        progress.tell(1, State::Done, "");
-        assert_eq!(progress.ready(&after).await, Ok(()));
+        let progress = ApplyTracker::new(3);
+        let after =
+            [(0, ChangeStage::Created), (1, ChangeStage::Done)].map(|(change, until)| Prerequisite { change, until });
+        assert!(progress.wait_for_prerequisites(&after).now_or_never().is_none());
+        progress.mark_created(0);
+        progress.mark_created(1);
+        assert!(progress.wait_for_prerequisites(&after).now_or_never().is_none());
+        progress.report(1, State::Done, "");
+        assert_eq!(progress.wait_for_prerequisites(&after).await, Ok(()));
         // It exists, although its start has failed since.
         progress.fail(0, &Status::aborted("no"), String::new());
-        assert_eq!(progress.ready(&after).await, Ok(()));
-        let done = [After {
+        assert_eq!(progress.wait_for_prerequisites(&after).await, Ok(()));
+        let done = [Prerequisite {
             change: 0,
-            until: Until::Done,
+            until: ChangeStage::Done,
         }];
-        assert_eq!(progress.ready(&done).await, Err(0));
+        assert_eq!(progress.wait_for_prerequisites(&done).await, Err(0));
     }
 }

@@ -8,45 +8,45 @@ pub enum EnvironmentError {
     #[error("environment {0} not found")]
     NotFound(String),
     #[error("environment {environment} is being applied by operation {operation}: wait for it, or cancel it")]
-    UnderWay {
+    InProgress {
         environment: String,
         operation: OperationId,
     },
     /// Its operation would tell of VMs that the caller does not see.
     #[error("another user is applying an environment named {0}: wait, or choose another name")]
-    Elsewhere(String),
+    InProgressByOther(String),
     #[error("environment {0} belongs to another user: choose another name")]
-    OfOthers(String),
+    OwnedByOther(String),
     #[error("you are already applying {0} environments on this server: wait for one to finish")]
-    TooMany(usize),
+    TooManyApplies(usize),
     #[error("the cluster has changed since this plan was created: review and apply the new plan")]
     PlanChanged,
     #[error("{what} requires the option `{needs}`: {reason}")]
-    Needs {
+    OptionRequired {
         what: String,
         needs: String,
         reason: String,
     },
     #[error("environment {environment} is incomplete: {failed}. Apply it again to continue")]
-    NotComplete { environment: String, failed: String },
+    Incomplete { environment: String, failed: String },
     #[error("the operation on environment {0} was cancelled: apply the environment again to continue")]
     Cancelled(String),
     #[error("this host was marked offline and cannot make further changes: apply environment {0} again")]
-    Lost(String),
+    HostLost(String),
 }
 
 impl EnvironmentError {
-    pub const fn row(&self) -> (Code, &'static str) {
+    pub const fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
             Self::NotFound(_) => (Code::NotFound, "ENVIRONMENT_NOT_FOUND"),
-            Self::UnderWay { .. } | Self::Elsewhere(_) => (Code::Aborted, "UNDER_WAY"),
-            Self::OfOthers(_) => (Code::AlreadyExists, "NAME_TAKEN"),
-            Self::TooMany(_) => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
+            Self::InProgress { .. } | Self::InProgressByOther(_) => (Code::Aborted, "UNDER_WAY"),
+            Self::OwnedByOther(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+            Self::TooManyApplies(_) => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
             Self::PlanChanged => (Code::Aborted, "PLAN_CHANGED"),
-            Self::Needs { .. } => (Code::FailedPrecondition, "CHANGE_NEEDS_FLAG"),
-            Self::NotComplete { .. } => (Code::FailedPrecondition, "NOT_COMPLETE"),
+            Self::OptionRequired { .. } => (Code::FailedPrecondition, "CHANGE_NEEDS_FLAG"),
+            Self::Incomplete { .. } => (Code::FailedPrecondition, "NOT_COMPLETE"),
             Self::Cancelled(_) => (Code::Aborted, "OPERATION_CANCELLED"),
-            Self::Lost(_) => (Code::Aborted, "HOST_LOST"),
+            Self::HostLost(_) => (Code::Aborted, "HOST_LOST"),
         }
     }
 }

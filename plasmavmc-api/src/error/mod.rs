@@ -14,7 +14,7 @@ use bytes::Bytes;
 use chainfire::kv::KvError;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_types::{
-    HostId, Invalid, Operation, OperationError, OperationId, OperationState, PoolName, Role, Volume,
+    HostId, Operation, OperationError, OperationId, OperationState, PoolName, Role, ValidationError, Volume,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -24,15 +24,15 @@ use plasmavmc_store::{StoreError, WriteError};
 
 /// The longest sentence of an error, and the longest description of one field. They travel in headers, of which many
 /// clients accept no more than 16 KiB.
-const MESSAGE_BYTES: usize = 1024;
+const MAX_MESSAGE_BYTES: usize = 1024;
 /// The longest description of all fields together.
-const FIELDS_BYTES: usize = 4096;
+const MAX_VIOLATIONS_BYTES: usize = 4096;
 /// The domain of the reasons.
 pub const DOMAIN: &str = "plasmavmc";
 const NO_QUORUM_REMEDY: &str = "start the servers that are down, or repair the network between them; use `stale` to read \
      this server's last known state";
 /// When to retry a call to a server that has just started.
-const STARTS_WITHIN: Duration = Duration::from_millis(200);
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum ApiError {
     #[error("this server is still starting: try again in a moment, or use another server")]
     Starting,
     #[error("{0}")]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] ValidationError),
     #[error("{field} {problem}")]
     Field { field: String, problem: String },
     #[error("VM {0} not found")]
@@ -63,7 +63,7 @@ pub enum ApiError {
     #[error("request ID {0} was already used for a different request: use a new ID for each request")]
     RequestIdReused(String),
     #[error("the VM of request {0} has since been deleted")]
-    RequestOutlived(String),
+    RequestVmDeleted(String),
     #[error("{}", .0.message)]
     Rejected(Rejection),
     #[error(transparent)]
@@ -76,14 +76,14 @@ pub enum ApiError {
     #[error("{}: {}", .0.title(), error_of(.0).map_or("the operation was cancelled", |error| &error.message))]
     OperationEnded(Box<Operation>),
     #[error("operation {operation} is still in progress ({step}): wait for it to finish")]
-    StillUnderWay { operation: OperationId, step: String },
+    StillInProgress { operation: OperationId, step: String },
     #[error("conflict with concurrent changes after {tries} attempts: try again")]
     Contended { tries: u32 },
     #[error("{0}")]
     Kv(KvError),
     #[error("this server did not catch up with the cluster within {} ms: try again, use another \
          server, or read with `stale`", .0.as_millis())]
-    Behind(Duration),
+    CacheBehind(Duration),
     #[error(
         "too many watches on this server (limit per client: {limit}): close some, or use another \
          server"
@@ -99,17 +99,17 @@ pub enum ApiError {
     #[error("too many incomplete requests on this server: try again in a moment, or use another server")]
     TooManyRequests,
     #[error("timed out after {} s waiting for the complete request", .0.as_secs())]
-    RequestLate(Duration),
+    RequestTimeout(Duration),
     #[error(
-        "changes since revision {asked} are no longer available: watch again without a revision \
+        "changes since revision {requested} are no longer available: watch again without a revision \
          to get the full state first"
     )]
-    RevisionGone { asked: u64 },
+    RevisionCompacted { requested: u64 },
     #[error(
-        "revision {asked} does not exist yet (current revision: {current}): resume from a \
+        "revision {requested} does not exist yet (current revision: {current}): resume from a \
          revision returned by this cluster"
     )]
-    RevisionAhead { asked: u64, current: u64 },
+    RevisionAhead { requested: u64, current: u64 },
     #[error("the stream fell behind: resume from the last revision received")]
     FellBehind,
     #[error("this server is stopping: use another server, or try again in a moment")]
@@ -118,17 +118,17 @@ pub enum ApiError {
         "{0} is not served on this port: use reflection to list the available methods; the store \
          is read-only here"
     )]
-    NoMethod(String),
+    UnknownMethod(String),
     #[error(
         "the host name {0} is not allowed (DNS rebinding protection): use the server's IP \
          address, or add the name to `names` under [server] in its configuration file"
     )]
-    UnknownName(String),
+    HostHeaderNotAllowed(String),
     #[error(
         "cross-origin requests from {0} are not allowed. If this is your proxy, add its name to \
          `names` under [server] in the configuration file"
     )]
-    ForeignPage(String),
+    CrossOrigin(String),
     #[error("remote connections require TLS: connect with TLS and log in")]
     NotEncrypted,
     #[error(
@@ -139,16 +139,16 @@ pub enum ApiError {
     #[error("this login is invalid or has been revoked: ask an admin for a new one")]
     LoginRefused,
     #[error("this invitation is for joining a host to the cluster: ask an admin for a user invitation")]
-    LoginOfHost,
+    LoginWithJoinToken,
     #[error("this login has expired: ask an admin for a new one")]
     LoginExpired,
     #[error(transparent)]
-    Browser(#[from] BrowserError),
+    Browser(#[from] BrowserLoginError),
     #[error("{0}")]
     AlertNotSent(String),
     #[error(
         "permission denied: the role {needed} is required, but {who} has the role {role}. {}",
-        way_to(*needed, who)
+        role_remedy(*needed, who)
     )]
     RoleTooLow { who: String, role: Role, needed: Role },
     #[error("user {0} not found")]
@@ -166,7 +166,7 @@ pub enum ApiError {
         "image {name} is not in the catalogue: specify a URL or a file{}",
         did_you_mean(.nearest)
     )]
-    NoOffer { name: String, nearest: Vec<String> },
+    NotInCatalogue { name: String, nearest: Vec<String> },
     #[error("{message}")]
     Guest {
         code: Code,
@@ -180,18 +180,21 @@ pub enum ApiError {
         message: String,
     },
     #[error("pool {pool} is not on this host: upload the file to host {host}")]
-    PoolElsewhere { pool: String, host: String },
-    #[error("volume {volume} not found{}", but_for(.silent))]
-    VolumeNotFound { volume: String, silent: Vec<String> },
+    PoolOnOtherHost { pool: String, host: String },
+    #[error("volume {volume} not found{}", unreachable_hosts_note(.unreachable_hosts))]
+    VolumeNotFound {
+        volume: String,
+        unreachable_hosts: Vec<String>,
+    },
     #[error("cannot delete {volume}: {why}")]
-    VolumeStays { volume: Volume, code: Code, why: String },
+    VolumeNotDeletable { volume: Volume, code: Code, why: String },
     #[error("this host is a witness and only votes: use another server")]
     Witness,
     #[error("{0}")]
     Environment(#[from] EnvironmentError),
     /// As another server of the cluster answered, or as a client broke off.
     #[error("{message}")]
-    Elsewhere { code: Code, message: String },
+    Remote { code: Code, message: String },
     #[error("the console of VM {vm} is unavailable right now: {why}")]
     NoConsole { vm: String, why: String },
     #[error("cannot connect to VM {vm} right now: {why}")]
@@ -218,7 +221,7 @@ pub enum TokenError {
     #[error("the invitation is not valid for this cluster: create a new join token")]
     Unknown,
     #[error("this invitation is for a user login: a host needs a join token")]
-    OfUser,
+    UserInvitation,
     #[error("the invitation has expired: create a new join token")]
     Expired,
     #[error("the invitation has no uses left: create a new join token")]
@@ -234,7 +237,7 @@ pub enum ClusterError {
     )]
     AlreadyMember(String),
     #[error("this server is already creating or joining a cluster: wait for it to finish")]
-    UnderWay,
+    InProgress,
     #[error("host {name} already exists in the cluster ({host}): start this server with another --name")]
     HostNameTaken { name: String, host: HostId },
     #[error(
@@ -251,7 +254,7 @@ pub enum ClusterError {
     #[error("{reason}")]
     CannotJoin { reason: String },
     #[error("failed to create the cluster: {reason}")]
-    CannotFound { reason: String },
+    CannotCreate { reason: String },
     #[error("host {host} has VMs ({vms}): {remedy}")]
     HostHasVms {
         host: String,
@@ -264,14 +267,14 @@ pub enum ClusterError {
         "host {host} is unreachable: bring it back online first, or confirm that it is \
          permanently lost (`dead`)"
     )]
-    HostSilent { host: String },
+    HostUnreachable { host: String },
     #[error("host {host} cannot remove itself: send the request to another server of the cluster")]
-    HostIsMe { host: String },
+    CannotRemoveSelf { host: String },
     #[error(
         "a witness cannot create a cluster: create the cluster on a host that runs VMs, then join \
          the witness to it"
     )]
-    WitnessFounds,
+    WitnessCannotCreate,
     #[error(
         "cannot add a witness: the cluster already has the maximum of {voters} voters, so the \
          witness would not vote"
@@ -283,7 +286,7 @@ pub enum ClusterError {
         "cannot prepare a shutdown: host {host} is offline. Its VMs are handled as after a host \
          failure"
     )]
-    HostIsNotHere { host: String },
+    HostOffline { host: String },
     #[error(
         "host {host} was lost when the cluster was recovered: make sure that it runs no VMs, \
          remove it from the cluster as dead, and rejoin it with an empty data directory"
@@ -293,14 +296,14 @@ pub enum ClusterError {
         "host {host} runs a version that does not report its heartbeat timings: upgrade its \
          server before changing the timings"
     )]
-    HostSaysNoTimings { host: String },
+    TimingsUnsupported { host: String },
     #[error("failed to change the cluster membership: {reason}")]
     Membership { reason: String },
     #[error(
         "these hosts have not received the new cluster key: {hosts}. Start them, or remove them \
          from the cluster as dead; then rotate the CA again. Until then the old key stays valid"
     )]
-    KeyNotTaken { hosts: String },
+    KeyNotReceived { hosts: String },
     #[error(
         "these hosts have the new cluster key but do not use it yet: {hosts}. Start them, or \
          remove them from the cluster as dead; then rotate the CA again. Until then the old key \
@@ -311,14 +314,14 @@ pub enum ClusterError {
         "cluster key rotation is in progress: try again in a minute. If this persists, rotate the \
          CA again"
     )]
-    KeyChangeUnderWay,
+    KeyRotationInProgress,
 }
 
 impl TokenError {
     const fn reason(self) -> &'static str {
         match self {
             TokenError::Unknown => "TOKEN_UNKNOWN",
-            TokenError::OfUser => "TOKEN_OF_USER",
+            TokenError::UserInvitation => "TOKEN_OF_USER",
             TokenError::Expired => "TOKEN_EXPIRED",
             TokenError::UsedUp => "TOKEN_USED_UP",
         }
@@ -326,35 +329,35 @@ impl TokenError {
 }
 
 impl ClusterError {
-    const fn row(&self) -> (Code, &'static str) {
+    const fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
             ClusterError::AlreadyMember(_) => (Code::FailedPrecondition, "IN_A_CLUSTER"),
-            ClusterError::UnderWay => (Code::Aborted, "CLUSTER_CHANGE_UNDER_WAY"),
+            ClusterError::InProgress => (Code::Aborted, "CLUSTER_CHANGE_UNDER_WAY"),
             ClusterError::HostNameTaken { .. } => (Code::AlreadyExists, "HOST_NAME_TAKEN"),
             ClusterError::HostIdTaken { .. } => (Code::AlreadyExists, "HOST_ID_TAKEN"),
             ClusterError::HostAddressTaken { .. } => (Code::AlreadyExists, "HOST_ADDRESS_TAKEN"),
             ClusterError::CannotJoin { .. } => (Code::FailedPrecondition, "CANNOT_JOIN"),
-            ClusterError::CannotFound { .. } => (Code::FailedPrecondition, "CANNOT_FOUND"),
+            ClusterError::CannotCreate { .. } => (Code::FailedPrecondition, "CANNOT_FOUND"),
             ClusterError::HostHasVms { .. } => (Code::FailedPrecondition, "HOST_HAS_VMS"),
             ClusterError::HostAlive { .. } => (Code::FailedPrecondition, "HOST_ALIVE"),
-            ClusterError::HostSilent { .. } => (Code::FailedPrecondition, "HOST_SILENT"),
-            ClusterError::HostIsMe { .. } => (Code::FailedPrecondition, "HOST_IS_THIS_ONE"),
-            ClusterError::WitnessFounds => (Code::FailedPrecondition, "WITNESS_FOUNDS"),
+            ClusterError::HostUnreachable { .. } => (Code::FailedPrecondition, "HOST_SILENT"),
+            ClusterError::CannotRemoveSelf { .. } => (Code::FailedPrecondition, "HOST_IS_THIS_ONE"),
+            ClusterError::WitnessCannotCreate => (Code::FailedPrecondition, "WITNESS_FOUNDS"),
             ClusterError::WitnessWithoutVote { .. } => (Code::FailedPrecondition, "WITNESS_WITHOUT_VOTE"),
             ClusterError::HostIsWitness { .. } => (Code::FailedPrecondition, "HOST_IS_WITNESS"),
-            ClusterError::HostIsNotHere { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
+            ClusterError::HostOffline { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
             ClusterError::HostUnconfirmed { .. } => (Code::FailedPrecondition, "HOST_UNCONFIRMED"),
-            ClusterError::HostSaysNoTimings { .. } => (Code::FailedPrecondition, "HOST_SAYS_NO_TIMINGS"),
+            ClusterError::TimingsUnsupported { .. } => (Code::FailedPrecondition, "HOST_SAYS_NO_TIMINGS"),
             ClusterError::Membership { .. } => (Code::FailedPrecondition, "MEMBERSHIP"),
-            ClusterError::KeyNotTaken { .. } => (Code::FailedPrecondition, "KEY_NOT_TAKEN"),
+            ClusterError::KeyNotReceived { .. } => (Code::FailedPrecondition, "KEY_NOT_TAKEN"),
             ClusterError::OldKeyInUse { .. } => (Code::FailedPrecondition, "OLD_KEY_IN_USE"),
-            ClusterError::KeyChangeUnderWay => (Code::Aborted, "KEY_CHANGE_UNDER_WAY"),
+            ClusterError::KeyRotationInProgress => (Code::Aborted, "KEY_CHANGE_UNDER_WAY"),
         }
     }
 }
 
 /// How somebody gets to do what needs this role. Nobody has to become an admin for a single call.
-fn way_to(role: Role, who: &str) -> String {
+fn role_remedy(role: Role, who: &str) -> String {
     match role {
         Role::Admin => "Ask an admin, or run this as root on a host".to_owned(),
         role => format!("An admin can add {who} again with the role {role}"),
@@ -369,17 +372,17 @@ fn did_you_mean(nearest: &[String]) -> String {
 }
 
 /// The hosts that may have what was not found.
-fn but_for(silent: &[String]) -> String {
-    match silent {
+fn unreachable_hosts_note(unreachable_hosts: &[String]) -> String {
+    match unreachable_hosts {
         [] => String::new(),
-        silent => format!(
+        unreachable_hosts => format!(
             " on the reachable hosts, but it might exist on others ({})",
-            silent.join("; ")
+            unreachable_hosts.join("; ")
         ),
     }
 }
 
-fn row_of_ended(operation: &Operation) -> (Code, &str) {
+fn operation_code_and_reason(operation: &Operation) -> (Code, &str) {
     match error_of(operation) {
         Some(error) => (code_of(error.code), &error.reason),
         None => (Code::Aborted, "OPERATION_CANCELLED"),
@@ -394,7 +397,7 @@ fn error_of(operation: &Operation) -> Option<&OperationError> {
 }
 
 /// The table of the store's errors: what they mean for an API call.
-fn kv_row(error: &KvError) -> (Code, &'static str) {
+fn kv_code_and_reason(error: &KvError) -> (Code, &'static str) {
     match error {
         KvError::NoLeader { .. } => (Code::Unavailable, "NO_QUORUM"),
         KvError::Unavailable { .. } => (Code::Unavailable, "STORE_UNAVAILABLE"),
@@ -415,12 +418,12 @@ fn kv_row(error: &KvError) -> (Code, &'static str) {
 
 impl ApiError {
     /// The table: code and reason of each error.
-    fn row(&self) -> (Code, &str) {
+    fn code_and_reason(&self) -> (Code, &str) {
         match self {
             ApiError::NotInACluster => (Code::FailedPrecondition, "NOT_IN_A_CLUSTER"),
             ApiError::Starting => (Code::Unavailable, "STARTING"),
             ApiError::Invalid(_) | ApiError::Field { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT"),
-            ApiError::VmNotFound(_) | ApiError::RequestOutlived(_) => (Code::NotFound, "VM_NOT_FOUND"),
+            ApiError::VmNotFound(_) | ApiError::RequestVmDeleted(_) => (Code::NotFound, "VM_NOT_FOUND"),
             ApiError::HostNotFound(_) => (Code::NotFound, "HOST_NOT_FOUND"),
             ApiError::OperationNotFound(_) => (Code::NotFound, "OPERATION_NOT_FOUND"),
             ApiError::NetworkNotFound(_) => (Code::NotFound, "NETWORK_NOT_FOUND"),
@@ -428,46 +431,48 @@ impl ApiError {
             ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
             ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
             ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
-            ApiError::OperationEnded(operation) => row_of_ended(operation),
+            ApiError::OperationEnded(operation) => operation_code_and_reason(operation),
             ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
             ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_of(error.code), &error.reason),
-            ApiError::StillUnderWay { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
+            ApiError::StillInProgress { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
-            ApiError::Kv(error) => kv_row(error),
-            ApiError::Behind(_) => (Code::Unavailable, "BEHIND"),
+            ApiError::Kv(error) => kv_code_and_reason(error),
+            ApiError::CacheBehind(_) => (Code::Unavailable, "BEHIND"),
             ApiError::TooManyWatches { .. } => (Code::ResourceExhausted, "TOO_MANY_WATCHES"),
             ApiError::TooManyConsoles { .. } => (Code::ResourceExhausted, "TOO_MANY_CONSOLES"),
             ApiError::TooManyConnections { .. } => (Code::ResourceExhausted, "TOO_MANY_CONNECTIONS"),
             ApiError::TooManyRequests => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
-            ApiError::RequestLate(_) => (Code::DeadlineExceeded, "REQUEST_LATE"),
-            ApiError::RevisionGone { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
+            ApiError::RequestTimeout(_) => (Code::DeadlineExceeded, "REQUEST_LATE"),
+            ApiError::RevisionCompacted { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
             ApiError::RevisionAhead { .. } => (Code::OutOfRange, "REVISION_AHEAD"),
             ApiError::FellBehind => (Code::Aborted, "FELL_BEHIND"),
             ApiError::Stopping => (Code::Unavailable, "STOPPING"),
-            ApiError::NoMethod(_) => (Code::Unimplemented, "NO_SUCH_METHOD"),
-            ApiError::UnknownName(_) => (Code::FailedPrecondition, "UNKNOWN_NAME"),
-            ApiError::ForeignPage(_) => (Code::PermissionDenied, "FOREIGN_PAGE"),
+            ApiError::UnknownMethod(_) => (Code::Unimplemented, "NO_SUCH_METHOD"),
+            ApiError::HostHeaderNotAllowed(_) => (Code::FailedPrecondition, "UNKNOWN_NAME"),
+            ApiError::CrossOrigin(_) => (Code::PermissionDenied, "FOREIGN_PAGE"),
             ApiError::NotEncrypted => (Code::Unauthenticated, "NOT_ENCRYPTED"),
             ApiError::NotLoggedIn => (Code::Unauthenticated, "NOT_LOGGED_IN"),
             ApiError::LoginRefused => (Code::Unauthenticated, "LOGIN_REFUSED"),
-            ApiError::LoginOfHost => (Code::Unauthenticated, "LOGIN_OF_HOST"),
+            ApiError::LoginWithJoinToken => (Code::Unauthenticated, "LOGIN_OF_HOST"),
             ApiError::LoginExpired => (Code::Unauthenticated, "LOGIN_EXPIRED"),
-            ApiError::Browser(error) => error.row(),
+            ApiError::Browser(error) => error.code_and_reason(),
             ApiError::AlertNotSent(_) => (Code::FailedPrecondition, "ALERT_NOT_SENT"),
             ApiError::RoleTooLow { .. } => (Code::PermissionDenied, "ROLE_TOO_LOW"),
             ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
 
             ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "IMAGE_NAME_TAKEN"),
             ApiError::ImageNotFound(_) => (Code::NotFound, "IMAGE_NOT_FOUND"),
-            ApiError::NoOffer { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),
+            ApiError::NotInCatalogue { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),
             ApiError::Guest { code, reason, .. } | ApiError::Pull { code, reason, .. } => (*code, reason),
-            ApiError::PoolElsewhere { .. } => (Code::FailedPrecondition, "POOL_ELSEWHERE"),
-            ApiError::VolumeNotFound { silent, .. } if silent.is_empty() => (Code::NotFound, "VOLUME_NOT_FOUND"),
+            ApiError::PoolOnOtherHost { .. } => (Code::FailedPrecondition, "POOL_ELSEWHERE"),
+            ApiError::VolumeNotFound { unreachable_hosts, .. } if unreachable_hosts.is_empty() => {
+                (Code::NotFound, "VOLUME_NOT_FOUND")
+            }
             ApiError::VolumeNotFound { .. } => (Code::FailedPrecondition, "HOSTS_SILENT"),
-            ApiError::VolumeStays { code, .. } => (*code, "VOLUME_STAYS"),
+            ApiError::VolumeNotDeletable { code, .. } => (*code, "VOLUME_STAYS"),
             ApiError::Witness => (Code::FailedPrecondition, "WITNESS"),
-            ApiError::Environment(error) => error.row(),
-            ApiError::Elsewhere { code, .. } => (*code, "ELSEWHERE"),
+            ApiError::Environment(error) => error.code_and_reason(),
+            ApiError::Remote { code, .. } => (*code, "ELSEWHERE"),
             ApiError::NoConsole { .. } => (Code::FailedPrecondition, "NO_CONSOLE"),
             ApiError::NoConnection { .. } => (Code::FailedPrecondition, "NO_CONNECTION"),
             ApiError::NoTelemetry { .. } => (Code::FailedPrecondition, "NO_TELEMETRY"),
@@ -475,14 +480,14 @@ impl ApiError {
             ApiError::CannotStoreKey(_) => (Code::FailedPrecondition, "KEY_NOT_STORED"),
             ApiError::HostRemoved(_) => (Code::Unauthenticated, "HOST_REMOVED"),
             ApiError::Token(error) => (Code::PermissionDenied, error.reason()),
-            ApiError::Cluster(error) => error.row(),
+            ApiError::Cluster(error) => error.code_and_reason(),
             ApiError::Internal(_) => (Code::Internal, "INTERNAL"),
         }
     }
 
     /// Details for programs: ids, and what would have been valid.
-    fn facts(&self) -> Vec<(String, String)> {
-        let fact = |key: &str, value: &dyn ToString| (key.to_owned(), one_line(&value.to_string(), MESSAGE_BYTES));
+    fn metadata(&self) -> Vec<(String, String)> {
+        let fact = |key: &str, value: &dyn ToString| (key.to_owned(), one_line(&value.to_string(), MAX_MESSAGE_BYTES));
         match self {
             ApiError::Kv(KvError::NoLeader { .. }) => vec![fact("remedy", &NO_QUORUM_REMEDY)],
             ApiError::Rejected(rejection) => rejection
@@ -495,18 +500,20 @@ impl ApiError {
                 let vm = operation.vm().map(|vm| fact("vm", &vm));
                 [fact("operation", &operation.id)].into_iter().chain(vm).collect()
             }
-            ApiError::StillUnderWay { operation, .. }
-            | ApiError::Environment(EnvironmentError::UnderWay { operation, .. }) => vec![fact("operation", operation)],
+            ApiError::StillInProgress { operation, .. }
+            | ApiError::Environment(EnvironmentError::InProgress { operation, .. }) => {
+                vec![fact("operation", operation)]
+            }
             ApiError::NoConsole { vm, .. } | ApiError::NoConnection { vm, .. } | ApiError::NoTelemetry { vm, .. } => {
                 vec![fact("vm", vm)]
             }
-            ApiError::NoOffer { name, .. } => vec![fact("image", name)],
-            ApiError::PoolElsewhere { host, .. }
+            ApiError::NotInCatalogue { name, .. } => vec![fact("image", name)],
+            ApiError::PoolOnOtherHost { host, .. }
             | ApiError::Cluster(
                 ClusterError::HostIdTaken { host, .. }
                 | ClusterError::HostAddressTaken { host, .. }
                 | ClusterError::HostUnconfirmed { host }
-                | ClusterError::HostSilent { host },
+                | ClusterError::HostUnreachable { host },
             ) => vec![fact("host", host)],
             ApiError::RevisionAhead { current, .. } => vec![fact("revision", current)],
             _ => Vec::new(),
@@ -532,7 +539,7 @@ fn code_of(number: u32) -> Code {
 
 /// Why a browser is not logged in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum BrowserError {
+pub enum BrowserLoginError {
     #[error("your login is no longer valid: log in again")]
     Ended,
     #[error("this link has expired or was already used: create a new link")]
@@ -540,16 +547,16 @@ pub enum BrowserError {
     #[error("incorrect user name or password")]
     WrongPassword,
     #[error("too many failed login attempts from your address or for this user: try again in a minute")]
-    TooManyPasswords,
+    TooManyAttempts,
 }
 
-impl BrowserError {
-    fn row(self) -> (Code, &'static str) {
+impl BrowserLoginError {
+    fn code_and_reason(self) -> (Code, &'static str) {
         match self {
             Self::Ended => (Code::Unauthenticated, "LOGIN_ENDED"),
             Self::LinkRefused => (Code::Unauthenticated, "LINK_REFUSED"),
             Self::WrongPassword => (Code::Unauthenticated, "WRONG_PASSWORD"),
-            Self::TooManyPasswords => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
+            Self::TooManyAttempts => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
         }
     }
 }
@@ -559,28 +566,34 @@ impl From<ApiError> for Status {
         if matches!(error, ApiError::Internal(_)) {
             tracing::error!(%error, "request failed with an internal error");
         }
-        let (code, reason) = error.row();
+        let (code, reason) = error.code_and_reason();
         if let ApiError::Forwarded(refusal, details) = &error {
             return Status::with_details(code, &refusal.message, details.clone());
         }
         let mut details = ErrorDetails::with_error_info(
             reason,
             DOMAIN,
-            error.facts().into_iter().collect::<std::collections::HashMap<_, _>>(),
+            error
+                .metadata()
+                .into_iter()
+                .collect::<std::collections::HashMap<_, _>>(),
         );
         if matches!(error, ApiError::Starting) {
-            details.set_retry_info(Some(STARTS_WITHIN));
+            details.set_retry_info(Some(STARTUP_RETRY_DELAY));
         }
-        let mut room = FIELDS_BYTES;
+        let mut remaining = MAX_VIOLATIONS_BYTES;
         for (field, problem) in error.violations() {
-            let (field, problem) = (one_line(&field, MESSAGE_BYTES), one_line(&problem, MESSAGE_BYTES));
-            room = room.saturating_sub(field.len() + problem.len());
-            if room == 0 {
+            let (field, problem) = (
+                one_line(&field, MAX_MESSAGE_BYTES),
+                one_line(&problem, MAX_MESSAGE_BYTES),
+            );
+            remaining = remaining.saturating_sub(field.len() + problem.len());
+            if remaining == 0 {
                 break;
             }
             details.add_bad_request_violation(field, problem);
         }
-        Status::with_error_details(code, one_line(&error.to_string(), MESSAGE_BYTES), details)
+        Status::with_error_details(code, one_line(&error.to_string(), MAX_MESSAGE_BYTES), details)
     }
 }
 
@@ -595,7 +608,7 @@ impl From<WriteError> for ApiError {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Kv(error) => ApiError::Kv(error),
-            WriteError::Raced => ApiError::Contended { tries: 1 },
+            WriteError::Conflict => ApiError::Contended { tries: 1 },
             error @ WriteError::Unguarded { .. } => ApiError::Internal(error.to_string()),
         }
     }
@@ -629,16 +642,16 @@ impl From<Status> for ApiError {
                 },
                 Bytes::copy_from_slice(status.details()),
             ),
-            None => ApiError::Elsewhere { code, message },
+            None => ApiError::Remote { code, message },
         }
     }
 }
 
 impl ApiError {
     /// The error of a call to another server, with the reason that this server gave.
-    pub fn of_host(host: &str, status: Status) -> Self {
+    pub fn from_host_status(host: &str, status: Status) -> Self {
         match Self::from(status) {
-            ApiError::Elsewhere { message, .. } => ApiError::Elsewhere {
+            ApiError::Remote { message, .. } => ApiError::Remote {
                 code: Code::Unavailable,
                 message: format!("host {host}: {message}"),
             },
@@ -663,7 +676,7 @@ impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Contended { attempts } => ApiError::Contended { tries: attempts },
-            StoreError::Behind(waited) => ApiError::Behind(waited),
+            StoreError::Behind(waited) => ApiError::CacheBehind(waited),
             StoreError::Stopping => ApiError::Stopping,
             StoreError::Write(error) => error.into(),
         }
@@ -672,11 +685,11 @@ impl From<StoreError> for ApiError {
 
 impl From<ApiError> for OperationError {
     fn from(error: ApiError) -> Self {
-        let (code, reason) = error.row();
+        let (code, reason) = error.code_and_reason();
         Self {
             code: code as u32,
             reason: reason.to_owned(),
-            message: one_line(&error.to_string(), MESSAGE_BYTES),
+            message: one_line(&error.to_string(), MAX_MESSAGE_BYTES),
         }
     }
 }

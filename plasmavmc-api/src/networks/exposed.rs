@@ -14,7 +14,7 @@ use std::{io, mem};
 use chainfire::transport;
 use chainfire::transport::{Address as Listen, BindError};
 use futures::{Stream, StreamExt, future};
-use plasmavmc_core::networks::exposed::{Target, targets};
+use plasmavmc_core::networks::exposed::{ForwardTarget, targets};
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::task;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -25,38 +25,38 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::connect::{PIECE_BYTES, QUEUE, TAKEN_WITHIN};
-use crate::shares::{Share, Stock};
+use crate::connect::{CHUNK_BYTES, QUEUE_DEPTH, WRITE_TIMEOUT};
+use crate::permits::{ClientPermit, PermitPool};
 use crate::{Member, connect};
 
 /// The most connections to one port. One client gets at most half of them.
-const CONNECTIONS: usize = 1000;
+const MAX_CONNECTIONS: usize = 1000;
 /// How long to wait before a port is tried again that something else on this host has.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait if the process has no file descriptor for a new connection.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The ports that are open.
-struct Ports {
-    place: Arc<Member>,
+struct PortForwarder {
+    member: Arc<Member>,
     /// Where clients connect to this server.
     listen: Listen,
-    open: BTreeMap<NonZeroU16, Port>,
+    open: BTreeMap<NonZeroU16, PortListener>,
     /// What this host reports about ports that cannot be opened.
     warnings: watch::Sender<Vec<String>>,
 }
 
-struct Port {
-    target: Target,
+struct PortListener {
+    target: ForwardTarget,
     /// The task that accepts connections, and owns them.
     task: JoinSet<()>,
 }
 
 /// Starts the task that keeps the ports open until this server stops.
-pub fn keep_open(place: Arc<Member>, listen: Listen, warnings: watch::Sender<Vec<String>>) -> JoinHandle<()> {
-    let stop = place.backend.stop.clone();
-    let ports = Ports {
-        place,
+pub fn spawn_forwarder(member: Arc<Member>, listen: Listen, warnings: watch::Sender<Vec<String>>) -> JoinHandle<()> {
+    let stop = member.backend.stop.clone();
+    let ports = PortForwarder {
+        member,
         listen,
         open: BTreeMap::new(),
         warnings,
@@ -64,25 +64,25 @@ pub fn keep_open(place: Arc<Member>, listen: Listen, warnings: watch::Sender<Vec
     task::spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = ports.keep() => {}
+            () = ports.run() => {}
         }
     })
 }
 
-impl Ports {
-    async fn keep(mut self) {
-        let mut revision = self.place.backend.cache.revision();
-        let mut known = BTreeMap::new();
+impl PortForwarder {
+    async fn run(mut self) {
+        let mut revision = self.member.backend.cache.revision();
+        let mut applied = BTreeMap::new();
         let mut retry: Option<Instant> = None;
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
             revision.borrow_and_update();
-            let wanted = self.place.backend.cache.read(targets);
-            if wanted != known || retry.is_some_and(|retry| Instant::now() >= retry) {
-                let warnings = self.apply(&wanted).await;
-                retry = (!warnings.is_empty()).then(|| Instant::now() + TRY_AGAIN);
-                self.warn(warnings);
-                known = wanted;
+            let desired = self.member.backend.cache.read(targets);
+            if desired != applied || retry.is_some_and(|retry| Instant::now() >= retry) {
+                let warnings = self.apply(&desired).await;
+                retry = (!warnings.is_empty()).then(|| Instant::now() + BIND_RETRY_INTERVAL);
+                self.set_warnings(warnings);
+                applied = desired;
             }
             tokio::select! {
                 changed = revision.changed() => if changed.is_err() { return },
@@ -92,28 +92,28 @@ impl Ports {
     }
 
     /// Closes and opens ports. Returns what cannot be opened, and why.
-    async fn apply(&mut self, wanted: &BTreeMap<NonZeroU16, Target>) -> Vec<String> {
+    async fn apply(&mut self, desired: &BTreeMap<NonZeroU16, ForwardTarget>) -> Vec<String> {
         let open = mem::take(&mut self.open).into_iter();
         let (open, closed): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            open.partition(|(number, port)| wanted.get(number) == Some(&port.target));
+            open.partition(|(number, port)| desired.get(number) == Some(&port.target));
         self.open = open;
         for mut port in closed.into_values() {
             // Another VM may have the same port now.
             port.task.shutdown().await;
         }
         let mut warnings = Vec::new();
-        for (number, target) in wanted {
+        for (number, target) in desired {
             if self.open.contains_key(number) {
                 continue;
             }
             match self.bind(*number).await {
                 Ok(listener) => {
                     let mut task = JoinSet::new();
-                    task.spawn(task::boxed(accept(Arc::clone(&self.place), listener, *target)));
-                    self.open.insert(*number, Port { target: *target, task });
+                    task.spawn(task::boxed(accept(Arc::clone(&self.member), listener, *target)));
+                    self.open.insert(*number, PortListener { target: *target, task });
                 }
                 Err(error) => {
-                    let vm = self.place.backend.cache.read(|view| view.vm_name(target.vm));
+                    let vm = self.member.backend.cache.read(|view| view.vm_name(target.vm));
                     warnings.push(format!("cannot forward port {number} to VM {vm} on this host: {error}"));
                 }
             }
@@ -126,7 +126,7 @@ impl Ports {
         Ok(transport::bind(&address).await?.into_inner())
     }
 
-    fn warn(&self, warnings: Vec<String>) {
+    fn set_warnings(&self, warnings: Vec<String>) {
         if *self.warnings.borrow() == warnings {
             return;
         }
@@ -138,8 +138,8 @@ impl Ports {
 }
 
 /// Accepts the clients of one port.
-async fn accept(place: Arc<Member>, listener: TcpListener, target: Target) {
-    let stock = Stock::of(CONNECTIONS);
+async fn accept(member: Arc<Member>, listener: TcpListener, target: ForwardTarget) {
+    let permits = PermitPool::new(MAX_CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -149,23 +149,24 @@ async fn accept(place: Arc<Member>, listener: TcpListener, target: Target) {
         match accepted {
             Ok((client, address)) => {
                 // A client that has too many connections sees that this one ends.
-                if let Some(permit) = stock.take(Some(address)) {
-                    connections.spawn(task::boxed(serve(Arc::clone(&place), permit, target, client)));
+                if let Some(permit) = permits.try_acquire(Some(address)) {
+                    connections.spawn(task::boxed(serve(Arc::clone(&member), permit, target, client)));
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection on a forwarded port");
-                sleep(ACCEPT_AGAIN).await;
+                sleep(ACCEPT_RETRY_INTERVAL).await;
             }
         }
     }
 }
 
 /// Serves one client to its end. Its permit lasts until both sides have closed.
-async fn serve(place: Arc<Member>, _permit: Share, target: Target, client: TcpStream) {
-    transport::tune(&client);
-    let (sender, input) = mpsc::channel(QUEUE);
-    let ended = match connect::exposed(&place, client.peer_addr().ok(), target, ReceiverStream::new(input)).await {
+async fn serve(member: Arc<Member>, _permit: ClientPermit, target: ForwardTarget, client: TcpStream) {
+    transport::set_socket_options(&client);
+    let (sender, input) = mpsc::channel(QUEUE_DEPTH);
+    let ended = match connect::open_exposed(&member, client.peer_addr().ok(), target, ReceiverStream::new(input)).await
+    {
         Ok(output) => copy(client, sender, output).await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
@@ -188,7 +189,7 @@ async fn copy(
 /// From the client to the guest, which sees the end when `guest` is dropped.
 async fn receive(mut client: impl AsyncRead + Unpin, guest: mpsc::Sender<ConnectRequest>) -> io::Result<()> {
     let guest_left = || io::Error::from(io::ErrorKind::BrokenPipe);
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = tokio::select! {
             () = guest.closed() => return Err(guest_left()),
@@ -197,11 +198,11 @@ async fn receive(mut client: impl AsyncRead + Unpin, guest: mpsc::Sender<Connect
         if count == 0 {
             return Ok(());
         }
-        let piece = ConnectRequest {
+        let chunk = ConnectRequest {
             data: buffer[..count].to_vec(),
             ..ConnectRequest::default()
         };
-        guest.send(piece).await.map_err(|_| guest_left())?;
+        guest.send(chunk).await.map_err(|_| guest_left())?;
     }
 }
 
@@ -209,9 +210,9 @@ async fn send(
     mut client: impl AsyncWrite + Unpin,
     mut guest: impl Stream<Item = Result<ConnectResponse, Status>> + Unpin,
 ) -> io::Result<()> {
-    while let Some(piece) = guest.next().await {
-        let piece = piece.map_err(io::Error::other)?;
-        timeout(TAKEN_WITHIN, client.write_all(&piece.data)).await??;
+    while let Some(chunk) = guest.next().await {
+        let chunk = chunk.map_err(io::Error::other)?;
+        timeout(WRITE_TIMEOUT, client.write_all(&chunk.data)).await??;
     }
     client.shutdown().await
 }
@@ -228,8 +229,8 @@ mod tests {
 
     async fn check_half_close(client_closes_first: bool) {
         let (mut client, ours) = tokio::io::duplex(64);
-        let (to_guest, mut guest) = mpsc::channel(QUEUE);
-        let (guest_says, output) = mpsc::channel(QUEUE);
+        let (to_guest, mut guest) = mpsc::channel(QUEUE_DEPTH);
+        let (guest_says, output) = mpsc::channel(QUEUE_DEPTH);
         let copied = tokio::spawn(copy(ours, to_guest, ReceiverStream::new(output)));
         let mut received = Vec::new();
         if client_closes_first {
@@ -262,7 +263,7 @@ mod tests {
     #[tokio::test]
     async fn a_guest_that_is_gone_ends_the_connection_of_a_silent_client() {
         let (_client, ours) = tokio::io::duplex(64);
-        let (to_guest, guest) = mpsc::channel(QUEUE);
+        let (to_guest, guest) = mpsc::channel(QUEUE_DEPTH);
         drop(guest);
         let copied = timeout(SOON, copy(ours, to_guest, futures::stream::pending()));
         assert_eq!(copied.await.unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);

@@ -4,7 +4,7 @@ pub mod exposed;
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::admission::subnets::{free_private, refuse_conflict, refuse_unknown_hosts};
+use plasmavmc_core::admission::subnets::{allocate_private_network, check_conflicts, check_hosts_exist};
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::network_service_server::NetworkService;
@@ -13,8 +13,8 @@ use plasmavmc_proto::api::{
     UpdateNetworkRequest,
 };
 use plasmavmc_proto::convert::network::network_from_api;
-use plasmavmc_store::{Key, TheCluster, Transaction};
-use plasmavmc_types::{CardName, Invalid, Network, NicNetwork, ShortName};
+use plasmavmc_store::{Key, SingletonId, Transaction};
+use plasmavmc_types::{InterfaceName, Network, NicNetwork, ShortName, ValidationError};
 use tonic::{Request, Response, Status};
 
 use crate::Api;
@@ -27,21 +27,21 @@ pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListNetworksR
     }
     let networks = backend.cache.read(|view| {
         let networks = view.networks.values();
-        networks.map(|network| shown(view, &network.value)).collect()
+        networks.map(|network| network_to_api(view, &network.value)).collect()
     });
     Ok(ListNetworksResponse { networks })
 }
 
 /// The network, with the hosts that can connect VMs to it.
-fn shown(view: &ClusterView, network: &Network) -> api::Network {
+fn network_to_api(view: &ClusterView, network: &Network) -> api::Network {
     let plugged = NicNetwork::Named(network.name.clone());
     let hosts = view.hosts.values().filter_map(|host| {
         let (record, heartbeat) = (host.record.as_ref()?, host.heartbeat.as_ref()?);
         let (name, facts) = (record.value.name(), &heartbeat.value.facts);
         view.has_network(name, facts, &plugged)
-            .then(|| (name.to_string(), view.card_for(name, facts, &network.name)))
+            .then(|| (name.to_string(), view.direct_uplink(name, facts, &network.name)))
     });
-    let hosts: BTreeMap<String, Option<&CardName>> = hosts.collect();
+    let hosts: BTreeMap<String, Option<&InterfaceName>> = hosts.collect();
     let cards = hosts
         .iter()
         .filter_map(|(host, card)| Some((host.clone(), card.as_ref()?.to_string())));
@@ -60,44 +60,44 @@ async fn change(
 ) -> Result<(), ApiError> {
     backend
         .change(|view| {
-            let known = view.networks.get(name);
-            let write = decide(view, known)?;
-            Ok(write.map(|write| write.expect_seen(Key::Network(name.clone()), known)))
+            let existing = view.networks.get(name);
+            let write = decide(view, existing)?;
+            Ok(write.map(|write| write.expect_seen(Key::Network(name.clone()), existing)))
         })
         .await
 }
 
-pub(super) async fn create(backend: &Backend, wanted: api::Network) -> Result<api::Network, ApiError> {
-    let name = ShortName::new(wanted.name.as_str())?;
-    change(backend, &name, |view, known| {
-        let network = read(view, wanted.clone())?;
-        match known {
-            Some(known) if known.value == network => return Ok(None),
+pub(super) async fn create(backend: &Backend, requested: api::Network) -> Result<api::Network, ApiError> {
+    let name = ShortName::new(requested.name.as_str())?;
+    change(backend, &name, |view, existing| {
+        let network = parse(view, requested.clone())?;
+        match existing {
+            Some(existing) if existing.value == network => return Ok(None),
             Some(_) => return Err(ApiError::NetworkNameTaken(name.to_string())),
-            None => refuse_conflict(view, &network)?,
+            None => check_conflicts(view, &network)?,
         }
         let write = Transaction::new().put(network);
         // Writing the settings as well lets only one network be created at a time, so that none gets the number, the
         // subnet or the VLAN of another.
-        let settings = view.config.get(&TheCluster);
+        let settings = view.config.get(&SingletonId);
         Ok(Some(write.expect_seen(Key::CONFIG, settings).put(view.settings())))
     })
     .await?;
-    find(backend, &name).ok_or(ApiError::NetworkNotFound(wanted.name))
+    find(backend, &name).ok_or(ApiError::NetworkNotFound(requested.name))
 }
 
 /// Reads a network. What the cluster chose for the one that has its name stays.
-pub(super) fn read(view: &ClusterView, wanted: api::Network) -> Result<Network, Invalid> {
-    let known = view.networks.iter().find(|(name, _)| name.as_str() == wanted.name);
-    let free = || match known.and_then(|(_, known)| known.value.private()) {
+pub(super) fn parse(view: &ClusterView, requested: api::Network) -> Result<Network, ValidationError> {
+    let existing = view.networks.iter().find(|(name, _)| name.as_str() == requested.name);
+    let free = || match existing.and_then(|(_, existing)| existing.value.private()) {
         Some(private) => Ok(private.clone()),
-        None => free_private(view),
+        None => allocate_private_network(view),
     };
-    network_from_api(wanted, free)
+    network_from_api(requested, free)
 }
 
 /// The request that changes the bridges of one network to those of another.
-pub(super) fn update_between(old: &api::Network, new: &api::Network) -> UpdateNetworkRequest {
+pub(super) fn update_request(old: &api::Network, new: &api::Network) -> UpdateNetworkRequest {
     let removed = old.bridges.keys().map(|host| (host.clone(), String::new()));
     UpdateNetworkRequest {
         name: new.name.clone(),
@@ -109,7 +109,7 @@ pub(super) fn update_between(old: &api::Network, new: &api::Network) -> UpdateNe
 fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
     backend.cache.read(|view| {
         let network = view.networks.get(name)?;
-        Some(shown(view, &network.value))
+        Some(network_to_api(view, &network.value))
     })
 }
 
@@ -117,9 +117,9 @@ fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
 pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> Result<api::Network, ApiError> {
     let unknown = || ApiError::NetworkNotFound(request.name.clone());
     let name = ShortName::new(request.name.as_str()).map_err(|_| unknown())?;
-    change(backend, &name, |view, known| {
-        let known = &known.ok_or_else(unknown)?.value;
-        if known.private().is_some() {
+    change(backend, &name, |view, existing| {
+        let existing = &existing.ok_or_else(unknown)?.value;
+        if existing.private().is_some() {
             let problem = format!(
                 "cannot be set: network {name} is a private (NAT) network, whose bridge is \
                  managed automatically"
@@ -129,7 +129,7 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
                 problem,
             });
         }
-        let mut next = api::Network::from(known);
+        let mut next = api::Network::from(existing);
         if !request.bridge.is_empty() {
             next.bridge.clone_from(&request.bridge);
         }
@@ -139,9 +139,9 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
                 _ => next.bridges.insert(host.clone(), bridge.clone()),
             };
         }
-        let next = network_from_api(next, || free_private(view))?;
-        refuse_unknown_hosts(view, &next, Some(known))?;
-        Ok((next != *known).then(|| Transaction::new().put(next)))
+        let next = network_from_api(next, || allocate_private_network(view))?;
+        check_hosts_exist(view, &next, Some(existing))?;
+        Ok((next != *existing).then(|| Transaction::new().put(next)))
     })
     .await?;
     find(backend, &name).ok_or_else(unknown)
@@ -150,9 +150,9 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
 pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError> {
     let unknown = || ApiError::NetworkNotFound(name.to_owned());
     let network = ShortName::new(name).map_err(|_| unknown())?;
-    change(backend, &network, |view, known| {
-        known.ok_or_else(unknown)?;
-        match user_of(view, &network) {
+    change(backend, &network, |view, existing| {
+        existing.ok_or_else(unknown)?;
+        match vm_using(view, &network) {
             Some(vm) => Err(ApiError::NetworkInUse {
                 network: network.to_string(),
                 vm,
@@ -164,7 +164,7 @@ pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError
 }
 
 /// A VM that uses this network.
-fn user_of(view: &ClusterView, network: &ShortName) -> Option<String> {
+fn vm_using(view: &ClusterView, network: &ShortName) -> Option<String> {
     let mut records = view.vm_records().filter(|record| !record.is_deleted());
     let uses = |network_of_nic: &NicNetwork| matches!(network_of_nic, NicNetwork::Named(name) if name == network);
     let user = records.find(|record| record.spec().nics.iter().any(|nic| uses(&nic.network)));

@@ -12,7 +12,7 @@ use api::{ApplyEnvironmentRequest, DeclaredEnvironment, DeclaredVm, PlanEnvironm
 use async_trait::async_trait;
 use futures::StreamExt;
 use parking_lot::Mutex;
-use plasmavmc_core::stored::Amounts;
+use plasmavmc_core::stored::QuotaAmounts;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_store::{Entry, Key, Transaction, samples};
@@ -24,10 +24,10 @@ use super::networks::{plugged, private};
 use super::*;
 use crate::backend::Backend;
 use crate::caller::Identity;
-use crate::environments::apply::{Output, apply};
-use crate::environments::outside::{Outside, Ran};
-use crate::environments::{forget, list, planned};
-use crate::images::Expected;
+use crate::environments::apply::{ApplyStream, apply};
+use crate::environments::effects::{ApplyEffects, ScriptResult};
+use crate::environments::{forget, list, preview_plan};
+use crate::images::ExpectedImage;
 use crate::networks::create as create_network;
 use crate::operations;
 
@@ -38,16 +38,16 @@ struct Guests {
 }
 
 #[async_trait]
-impl Outside for Guests {
-    fn expected(&self, _: &api::PullImageRequest) -> Result<Expected, ApiError> {
-        Ok(Expected::default())
+impl ApplyEffects for Guests {
+    fn preview_pull(&self, _: &api::PullImageRequest) -> Result<ExpectedImage, ApiError> {
+        Ok(ExpectedImage::default())
     }
 
     async fn pull(&self, _: api::PullImageRequest) -> Result<api::Operation, Status> {
         Err(Status::unavailable("nobody answers"))
     }
 
-    async fn run(&self, _: String, script: String, _: Option<String>, _: u32) -> Result<Ran, Status> {
+    async fn run_script(&self, _: String, script: String, _: Option<String>, _: u32) -> Result<ScriptResult, Status> {
         if script.starts_with("hang") {
             std::future::pending::<()>().await;
         }
@@ -60,7 +60,7 @@ impl Outside for Guests {
             let message = "it has not ended".to_owned();
             return Err(ApiError::Guest { code, reason, message }.into());
         }
-        Ok(Ran {
+        Ok(ScriptResult {
             has_succeeded,
             output: "no space left".to_owned(),
         })
@@ -107,7 +107,7 @@ fn script(name: &str, run: &str, check: &str) -> api::GuestScript {
 }
 
 async fn plan(backend: &Backend, request: &PlanEnvironmentRequest) -> Result<api::EnvironmentPlan, ApiError> {
-    planned(backend, Role::Admin, &Guests::default(), request).await
+    preview_plan(backend, Role::Admin, &Guests::default(), request).await
 }
 
 /// The changes as words: `create vm web`.
@@ -127,14 +127,18 @@ struct Heard {
     end: Result<(), Status>,
 }
 
-async fn begun(backend: &Backend, guests: &Arc<Guests>, request: &PlanEnvironmentRequest) -> Result<Output, ApiError> {
+async fn begun(
+    backend: &Backend,
+    guests: &Arc<Guests>,
+    request: &PlanEnvironmentRequest,
+) -> Result<ApplyStream, ApiError> {
     let who = if backend.scope.is_limited() { "bob" } else { "ann" };
     let caller = Identity {
-        who: who.to_owned(),
+        name: who.to_owned(),
         role: Role::Admin,
         scope: backend.scope.clone(),
     };
-    let outside: Arc<dyn Outside> = Arc::clone(guests) as Arc<dyn Outside>;
+    let outside: Arc<dyn ApplyEffects> = Arc::clone(guests) as Arc<dyn ApplyEffects>;
     let request = ApplyEnvironmentRequest {
         plan: Some(request.clone()),
         digest: String::new(),
@@ -422,7 +426,7 @@ async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
     let shown = plan(backend, &shop([off("web")])).await.unwrap();
     assert_eq!(plan(backend, &shop([off("web")])).await.unwrap().digest, shown.digest);
     let caller = Identity {
-        who: "ann".to_owned(),
+        name: "ann".to_owned(),
         role: Role::Admin,
         scope: backend.scope.clone(),
     };
@@ -561,7 +565,7 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
     let second = begun(backend, &Arc::default(), &request).await.map(drop);
     let remedy = format!("operation {operation}");
     check(second, Code::Aborted, "UNDER_WAY", &remedy);
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let third = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);
     check(third, Code::Aborted, "UNDER_WAY", "another user is applying");
     let cancelled = operations::cancel(backend, &operation).await.unwrap();
@@ -574,7 +578,7 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
 async fn a_limited_user_applies_to_own_vms_only() {
     let (cluster, _controller) = Played::led(1).await;
     let backend = &cluster.backend;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let mut hers = shop([off("hers")]);
     hers.environment.as_mut().unwrap().networks = vec![private("green", "")];
     done(backend, &hers).await;
@@ -602,14 +606,14 @@ async fn a_limited_user_applies_to_own_vms_only() {
 
     let mut network = shop([]);
     network.environment.as_mut().unwrap().networks = vec![private("blue", "")];
-    let refused = planned(&bob, Role::Operator, &Guests::default(), &network).await;
+    let refused = preview_plan(&bob, Role::Operator, &Guests::default(), &network).await;
     check(refused, Code::PermissionDenied, "NEEDS_ADMIN", "create network blue");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin() {
     let (cluster, _controller) = Played::led(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let slow = |at: u32| {
         let mut request = shop([small(&format!("web{at}"))]);
         let environment = request.environment.as_mut().unwrap();
@@ -640,7 +644,7 @@ async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin
 async fn few_plans_wait_for_their_turn() {
     let cluster = Played::of_hosts(1).await;
     let (backend, request) = (&cluster.backend, shop([off("web")]));
-    let turn = backend.planning.lock().await;
+    let turn = backend.plan_lock.lock().await;
     let mut waiting = Box::pin(futures::future::join_all((0..16).map(|_| plan(backend, &request))));
     assert!(futures::poll!(&mut waiting).is_pending());
     check(

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 
 use chainfire::kv::Txn;
-use plasmavmc_store::{Entry, row};
+use plasmavmc_store::{Entry, kv_key};
 use plasmavmc_types::VmId;
 use uuid::Uuid;
 
@@ -11,7 +11,7 @@ use super::networks::{plugged, private};
 use super::*;
 use crate::backend::Backend;
 use crate::networks::create as create_network;
-use crate::played::Fault;
+use crate::simulated::TxnFault;
 use crate::vms::update::update;
 
 fn exposed(port: u32) -> Vec<api::ExposedPort> {
@@ -68,7 +68,7 @@ async fn whoever_is_second_at_a_port_is_told_so() {
     create_network(backend, private("blue", "")).await.unwrap();
     let vm = VmId::from_uuid(Uuid::from_u128(7));
     let rival = Entry::ExposedPort(NonZeroU16::new(8080).unwrap(), vm);
-    let put = Txn::put(row(&rival.key()), rival.encode());
-    cluster.link.next(Fault::After(put));
+    let put = Txn::put(kv_key(&rival.key()), rival.encode());
+    cluster.link.inject(TxnFault::PrecededBy(put));
     check_fields(create_exposing(backend, "web", 8080).await, &["exposed_ports[0].port"]);
 }

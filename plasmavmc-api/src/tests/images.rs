@@ -154,7 +154,7 @@ async fn a_clone_is_like_its_original_but_has_its_own_name_address_and_disk() {
     let cloned = async |name: &str, copy: Option<&Image>| {
         let request = cluster
             .cache
-            .read(|view| clone::request_for(view, original.id.parse().unwrap(), name, |_| copy))?;
+            .read(|view| clone::create_request(view, original.id.parse().unwrap(), name, |_| copy))?;
         create::create(&cluster.backend, request, patient()).await
     };
     check_fields(cloned("web2", None).await, &["disks[0]"]);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::stored::{Amounts, Limits};
+use plasmavmc_core::stored::{QuotaAmounts, UserScope};
 use plasmavmc_proto::api::watch_vms_response::change::Change;
 use plasmavmc_store::{Entry, Transaction, User, samples};
 use plasmavmc_types::{Image, ImageName, LabelKey, LabelValue, Role, UserName};
@@ -16,13 +16,13 @@ use crate::vms::{clone, read, update, watch};
 use crate::{Backend, events, images, operations};
 
 /// What Bob's calls work with, who sees only VMs with the label `owner=bob`.
-pub async fn bob(cluster: &Played, most: Amounts) -> Backend {
+pub async fn bob(cluster: &Played, quota: QuotaAmounts) -> Backend {
     let name = UserName::new("bob").unwrap();
-    let limits = Limits {
+    let limits = UserScope {
         networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
-        most,
+        quota,
     };
     let user = User {
         password_hash: None,
@@ -32,9 +32,9 @@ pub async fn bob(cluster: &Played, most: Amounts) -> Backend {
         expires_at_ms: 0,
         only: Some(limits),
     };
-    let scope = Scope::of(&name, &user);
+    let scope = Scope::for_user(&name, &user);
     cluster.write(Transaction::new().create(Entry::User(name, user))).await;
-    cluster.backend.clone().seen_by(scope)
+    cluster.backend.clone().with_scope(scope)
 }
 
 async fn made_by(backend: &Backend, name: &str) -> Result<api::Vm, ApiError> {
@@ -67,13 +67,13 @@ async fn change_as(backend: &Backend, vm: &str, path: &str, spec: api::VmSpec) -
 #[tokio::test(start_paused = true)]
 async fn vms_of_others_do_not_exist_for_a_limited_user() {
     let cluster = Played::of_hosts(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let other = made(&cluster, "other").await;
     let his = made_by(&bob, "his").await.unwrap();
     assert_eq!(his.spec.unwrap().labels, owned("bob").labels);
     let copy = bob
         .cache
-        .read(|view| clone::request_for(view, his.id.parse().unwrap(), "copy", |_| None));
+        .read(|view| clone::create_request(view, his.id.parse().unwrap(), "copy", |_| None));
     let copy = create::create(&bob, copy.unwrap(), patient()).await.unwrap();
     assert_eq!(copy.spec.unwrap().labels, owned("bob").labels);
 
@@ -107,7 +107,7 @@ async fn vms_of_others_do_not_exist_for_a_limited_user() {
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
     let cluster = Played::of_hosts(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     made(&cluster, "other").await;
     let taken = made_by(&bob, "other").await;
     check(
@@ -126,7 +126,7 @@ async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
     };
     let refused = create::create(&bob, foreign, patient()).await;
     check_fields(refused, &["labels.owner"]);
-    let mut order = Order::new("his".to_owned(), OperationKind::Delete, false, 0);
+    let mut order = VmActionRequest::new("his".to_owned(), OperationKind::Delete, false, 0);
     order.keep_disks = true;
     let refused = act(&bob, order, anonymous(), patient()).await;
     check(refused, Code::PermissionDenied, "NEEDS_FULL_VIEW", "ask an admin");
@@ -135,7 +135,7 @@ async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_does_not_see_the_copy_of_a_disk_while_a_vm_is_cloned() {
     let cluster = Played::of_hosts(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let image = samples::image();
     let copy = Image {
         name: ImageName::new("copy-1f").unwrap(),
@@ -164,7 +164,7 @@ async fn a_limited_user_does_not_see_the_copy_of_a_disk_while_a_vm_is_cloned() {
 #[tokio::test(start_paused = true)]
 async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs() {
     let (cluster, controller) = Played::led(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     made(&cluster, "alices").await;
     for name in ["kept", "given", "gone"] {
         made_by(&bob, name).await.unwrap();
@@ -172,7 +172,7 @@ async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs()
     let id = |name: &str| {
         cluster
             .cache
-            .read(|view| view.find(&name.parse().unwrap()).unwrap().to_string())
+            .read(|view| view.find_vm(&name.parse().unwrap()).unwrap().to_string())
     };
     let expected = BTreeSet::from([id("given"), id("gone")]);
     let from_revision = cluster.cache.read(|view| view.revision);
@@ -223,9 +223,9 @@ async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs()
 #[tokio::test(start_paused = true)]
 async fn a_console_of_a_limited_user_ends_when_somebody_else_gets_the_vm() {
     let cluster = Played::of_hosts(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let vm = made_by(&bob, "his").await.unwrap().id.parse().unwrap();
-    let mut console = bob.while_seen(vm, stream::pending::<()>().boxed());
+    let mut console = bob.while_visible(vm, stream::pending::<()>().boxed());
     assert!(console.next().now_or_never().is_none());
     change(&cluster, "his", &["labels"], owned("alice")).await.unwrap();
     let ended = tokio::time::timeout(PATIENCE, console.next()).await;
@@ -235,7 +235,7 @@ async fn a_console_of_a_limited_user_ends_when_somebody_else_gets_the_vm() {
 #[tokio::test(start_paused = true)]
 async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
     let cluster = Played::of_hosts(1).await;
-    let most = Amounts {
+    let most = QuotaAmounts {
         vms: 3,
         memory_mb: 256,
         disk_mb: 0,
@@ -265,7 +265,7 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
     let cluster = Played::of_hosts(1).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     let other = made(&cluster, "other").await;
     made_by(&bob, "his").await.unwrap();
     let affinity = Some(api::Affinity {
@@ -300,7 +300,7 @@ async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
 async fn a_limited_user_reads_images_and_no_other_files_of_a_pool() {
     let cluster = Played::of_hosts(1).await;
     cluster.write(Transaction::new().create(samples::image())).await;
-    let bob = bob(&cluster, Amounts::default()).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
     made_by(&bob, "his").await.unwrap();
     let with_disk = |disk| {
         let spec = api::VmSpec {

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use chainfire::kv::Txn;
-use plasmavmc_store::{Entry, row};
+use plasmavmc_store::{Entry, kv_key};
 use plasmavmc_types::VmId;
 use uuid::Uuid;
 
 use super::*;
 use crate::networks::{create as create_network, delete, list, update};
-use crate::played::Fault;
+use crate::simulated::TxnFault;
 
 fn lan(bridge: &str) -> api::Network {
     api::Network {
@@ -160,8 +160,8 @@ async fn whoever_is_second_at_an_address_gets_another_one_unless_it_asked_for_th
     let taken_first = |address: &str| {
         let vm = VmId::from_uuid(Uuid::from_u128(7));
         let rival = Entry::Address(format!("blue/{address}").parse().unwrap(), vm);
-        let put = Txn::put(row(&rival.key()), rival.encode());
-        cluster.link.next(Fault::After(put));
+        let put = Txn::put(kv_key(&rival.key()), rival.encode());
+        cluster.link.inject(TxnFault::PrecededBy(put));
     };
     taken_first("10.90.1.10");
     let vm = create::create(backend, plugged("web", "blue", ""), patient())

@@ -15,7 +15,12 @@ async fn who_waits_too_long_is_told_what_goes_on() {
         ..small("web")
     };
     let began = tokio::time::Instant::now();
-    let waited = create::create(&cluster.backend, request, Caller::within(Duration::from_secs(3))).await;
+    let waited = create::create(
+        &cluster.backend,
+        request,
+        Caller::admin_with_timeout(Duration::from_secs(3)),
+    )
+    .await;
     assert!(began.elapsed() <= Duration::from_secs(3));
     check(
         waited,
@@ -30,7 +35,8 @@ async fn who_waits_too_long_is_told_what_goes_on() {
     assert_eq!(open.len(), 1);
     let controller = cluster.lead();
     let operation = plasmavmc_types::OperationId::from_uuid(open[0].id.parse().unwrap());
-    let ended = |view: &plasmavmc_core::view::ClusterView| view.operations[&operation].value.is_ended().then_some(());
+    let ended =
+        |view: &plasmavmc_core::view::ClusterView| view.operations[&operation].value.is_finished().then_some(());
     cluster.until("ended", ended).await;
     drop(controller);
 }
@@ -49,7 +55,7 @@ async fn what_has_not_begun_is_called_off() {
     assert_eq!(again, asked);
     // A caller that waits for the operation learns of its end.
     let id = plasmavmc_types::OperationId::from_uuid(open[0].id.parse().unwrap());
-    let waits = crate::operations::wait_for_done(&cluster.backend, id, patient());
+    let waits = crate::operations::wait_for_success(&cluster.backend, id, patient());
     let controls = async { cluster.lead() };
     let (waited, controller) = tokio::join!(waits, controls);
     check(waited, Code::Aborted, "OPERATION_CANCELLED", "cancelled");
@@ -185,7 +191,7 @@ async fn only_an_admin_cancels_an_upgrade() {
         .write(Transaction::new().create(Operation::new(id, task, 0, 0)))
         .await;
     for (role, may) in [(Role::Operator, false), (Role::Admin, true)] {
-        let backend = cluster.backend.clone().requested_by(Some(Requester {
+        let backend = cluster.backend.clone().with_requester(Some(Requester {
             name: "bob".to_owned(),
             role,
         }));

@@ -324,7 +324,7 @@ async fn changes_and_times_are_asked_for_in_words_that_there_are() {
     check_fields(update(unknown).await, &["update_mask.paths[1]"]);
     let zero = change(Some(api::VmSpec::default()), &["memory_mb", "vcpus"]);
     check_fields(update(zero).await, &["vcpus", "memory_mb"]);
-    let mut late = Order::new("web".to_owned(), STOP, false, 24 * 3600 + 1);
+    let mut late = VmActionRequest::new("web".to_owned(), STOP, false, 24 * 3600 + 1);
     check_fields(
         act(&cluster.backend, late.clone(), anonymous(), patient()).await,
         &["timeout_s"],
@@ -348,7 +348,12 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
         wait: true,
         ..small("huge")
     };
-    let waited = create::create(&cluster.backend, huge, Caller::within(Duration::from_secs(2))).await;
+    let waited = create::create(
+        &cluster.backend,
+        huge,
+        Caller::admin_with_timeout(Duration::from_secs(2)),
+    )
+    .await;
     check(
         waited,
         Code::DeadlineExceeded,
@@ -361,11 +366,14 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
     assert_eq!(explained.hosts.iter().filter(|host| host.fits).count(), 0);
     assert!(explained.summary.contains("no suitable host"), "{}", explained.summary);
     // A caller that waits for it gets the error that it can never start.
-    let start = Order::new("huge".to_owned(), OperationKind::Start, true, 0);
+    let start = VmActionRequest::new("huge".to_owned(), OperationKind::Start, true, 0);
     let waits = act(&cluster.backend, start, anonymous(), patient());
     let deletes = async {
         let joined = |view: &plasmavmc_core::view::ClusterView| {
-            let open = view.operations.values().filter(|operation| !operation.value.is_ended());
+            let open = view
+                .operations
+                .values()
+                .filter(|operation| !operation.value.is_finished());
             (open.count() == 2).then_some(())
         };
         cluster.until("joined", joined).await;

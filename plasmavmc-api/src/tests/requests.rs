@@ -3,7 +3,7 @@
 use plasmavmc_proto::api;
 
 use super::*;
-use crate::played::Fault;
+use crate::simulated::TxnFault;
 use crate::vms::update;
 
 fn named(name: &str, request_id: &str) -> api::CreateVmRequest {
@@ -90,12 +90,12 @@ async fn an_order_is_begun_once() {
     let cluster = Played::of_hosts(1).await;
     made(&cluster, "web").await;
     let ask = |kind, content: u32| {
-        let asked = Asked::new("StartVm", "r1", &content).unwrap();
-        let order = Order::new("web".to_owned(), kind, false, 0);
+        let asked = IdempotencyKey::new("StartVm", "r1", &content).unwrap();
+        let order = VmActionRequest::new("web".to_owned(), kind, false, 0);
         let backend = &cluster.backend;
         async move { act(backend, order, asked, patient()).await }
     };
-    cluster.link.next(Fault::AnswerLost);
+    cluster.link.inject(TxnFault::ResponseLost);
     let first = ask(OperationKind::Start, 0).await.unwrap();
     let many = futures::future::join_all((0..8).map(|_| ask(OperationKind::Start, 0))).await;
     assert!(many.into_iter().all(|again| again.unwrap().id == first.id));

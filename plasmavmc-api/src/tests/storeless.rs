@@ -5,7 +5,7 @@ use plasmavmc_proto::api;
 use plasmavmc_types::HostMode;
 
 use super::*;
-use crate::played::Fault;
+use crate::simulated::TxnFault;
 use crate::vms::{read, update};
 use crate::{Api, hosts, operations};
 
@@ -66,7 +66,7 @@ async fn whatever_keeps_the_store_from_writing_is_said_and_nothing_is_half_made(
     cluster.hosts_leave();
     let before = cluster.cache.read(|view| view.vms.clone());
     for (trouble, code, reason, remedy) in troubles() {
-        let fails = || cluster.link.next(Fault::Refused(trouble.clone()));
+        let fails = || cluster.link.inject(TxnFault::Refused(trouble.clone()));
         fails();
         check(
             create::create(&cluster.backend, small("db"), patient()).await,
@@ -149,16 +149,16 @@ async fn a_server_that_is_cut_off_answers_only_what_may_be_stale() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_looked_for() {
     let cluster = Played::of_hosts(1).await;
-    cluster.link.next(Fault::AnswerLost);
+    cluster.link.inject(TxnFault::ResponseLost);
     let vm = made(&cluster, "web").await;
-    cluster.link.next(Fault::AnswerLost);
+    cluster.link.inject(TxnFault::ResponseLost);
     let stopped = order(&cluster, &vm.id, STOP).await.unwrap();
     assert_eq!(stopped.state(), api::operation::State::Done);
 
-    cluster.link.next(Fault::Lost);
+    cluster.link.inject(TxnFault::RequestLost);
     made(&cluster, "sent-twice").await;
 
-    (0..6).for_each(|_| cluster.link.next(Fault::Lost));
+    (0..6).for_each(|_| cluster.link.inject(TxnFault::RequestLost));
     let lost = create::create(&cluster.backend, small("db"), patient()).await;
     check(
         lost,
@@ -194,7 +194,7 @@ async fn an_update_whose_answer_got_lost_counts_once() {
         }),
         ..Default::default()
     };
-    cluster.link.next(Fault::AnswerLost);
+    cluster.link.inject(TxnFault::ResponseLost);
     let lost = update::update(&cluster.backend, change(), patient()).await;
     assert_eq!(lost.unwrap().generation, vm.generation + 1);
     let again = update::update(&cluster.backend, change(), patient()).await.unwrap();
@@ -206,7 +206,7 @@ async fn an_update_whose_answer_got_lost_counts_once() {
 
 /// A transaction that writes the record of a VM again, unchanged.
 async fn touch(cluster: &Played, vm: &api::Vm) -> Txn {
-    let key = plasmavmc_store::row(&plasmavmc_store::Key::VmRecord(vm.id.parse().unwrap()));
+    let key = plasmavmc_store::kv_key(&plasmavmc_store::Key::VmRecord(vm.id.parse().unwrap()));
     let kv = chainfire::kv::Kv::get(&*cluster.store, key.clone(), Default::default())
         .await
         .unwrap()
@@ -231,10 +231,10 @@ async fn who_is_always_too_late_gives_up() {
     };
     let update = |memory_mb| update::update(&cluster.backend, change(memory_mb), patient());
     let touched = touch(&cluster, &vm).await;
-    (0..3).for_each(|_| cluster.link.next(Fault::After(touched.clone())));
+    (0..3).for_each(|_| cluster.link.inject(TxnFault::PrecededBy(touched.clone())));
     assert_eq!(update(128).await.unwrap().generation, vm.generation + 1);
     let touched = touch(&cluster, &vm).await;
-    (0..100).for_each(|_| cluster.link.next(Fault::After(touched.clone())));
+    (0..100).for_each(|_| cluster.link.inject(TxnFault::PrecededBy(touched.clone())));
     check(update(256).await, Code::Aborted, "CONTENDED", "try again");
     check(
         order(&cluster, "web", OperationKind::Start).await,
@@ -246,7 +246,7 @@ async fn who_is_always_too_late_gives_up() {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_without_a_cluster_says_how_to_get_one() {
-    let (_membership, membership) = tokio::sync::watch::channel(crate::Membership::Outside);
+    let (_membership, membership) = tokio::sync::watch::channel(crate::Membership::NotJoined);
     let api = Api::new(membership);
     check(
         api.backend(&tonic::Request::new(())).map(drop),
@@ -255,7 +255,7 @@ async fn a_server_without_a_cluster_says_how_to_get_one() {
         "create a cluster",
     );
     check(
-        api.place().map(drop),
+        api.member().map(drop),
         Code::FailedPrecondition,
         "NOT_IN_A_CLUSTER",
         "join one",

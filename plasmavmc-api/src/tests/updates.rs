@@ -6,7 +6,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_store::{Entry, Key, Transaction, samples};
-use plasmavmc_types::{HostMode, Image, ImageDigest, Leaving};
+use plasmavmc_types::{DeparturePolicy, HostMode, Image, ImageDigest};
 
 use super::images::made_from;
 use super::networks::{plugged, private};
@@ -330,9 +330,9 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
     // Without a name, it is the host of the server that is asked.
     let own = cluster.cache.read(|view| view.host_name(cluster.backend.host));
     let told = [
-        ("", 0, Vms::Unspecified, Leaving::Move),
-        ("", 5000, Vms::Stay, Leaving::Stay),
-        (own.as_str(), 5000, Vms::Move, Leaving::Move),
+        ("", 0, Vms::Unspecified, DeparturePolicy::Move),
+        ("", 5000, Vms::Stay, DeparturePolicy::Stay),
+        (own.as_str(), 5000, Vms::Move, DeparturePolicy::Move),
     ];
     for (asked, timeout_ms, vms, leaving) in told {
         let prepared = prepare(asked, timeout_ms, vms).await.unwrap();

@@ -1,39 +1,40 @@
 //! CreateVm.
 
 use plasmavmc_core::access::scope::{Scope, find_referenced};
-use plasmavmc_core::admission::{NewVm, refuse_name};
+use plasmavmc_core::admission::{NewVm, check_name};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Admission;
 use plasmavmc_proto::api;
-use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
+use plasmavmc_proto::convert::spec::{check_size, spec_from_api};
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Request, Transaction, failpoint};
+use plasmavmc_store::{RequestRecord, Transaction, failpoint};
 use plasmavmc_types::{
-    Invalid, OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord, VmRecordParts,
+    DesiredPower, OperationId, OperationKind, OperationState, Role, ValidationError, VmId, VmNumber, VmRecord,
+    VmRecordFields,
 };
 use uuid::Uuid;
 
-use super::images::{apply_defaults, take_images};
-use super::{hear_of_bridges, new_mac, shown};
+use super::images::{apply_defaults, resolve_images};
+use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::numbers::HeldNumber;
-use crate::operations::wait_for_done;
-use crate::requests::Asked;
+use crate::operations::wait_for_success;
+use crate::requests::IdempotencyKey;
+use crate::vmids::VmidReservation;
 
 /// How many more free addresses each further attempt chooses from.
-const MORE_ADDRESSES: u32 = 16;
+const ADDRESS_SPREAD_PER_RETRY: u32 = 16;
 
 pub async fn create(backend: &Backend, mut request: api::CreateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {
-    label(&backend.scope, &mut request);
+    add_scope_label(&backend.scope, &mut request);
     let waits = request.wait;
     let id = VmId::from_uuid(Uuid::new_v4());
     let (vm, operation) = begin(backend, request, caller.role, id).await?;
     if waits {
-        wait_for_done(backend, operation, caller).await?;
+        wait_for_success(backend, operation, caller).await?;
     }
-    shown(backend, vm).ok_or_else(|| ApiError::VmNotFound(vm.to_string()))
+    current_vm(backend, vm).ok_or_else(|| ApiError::VmNotFound(vm.to_string()))
 }
 
 /// The VM and the operation that starts it, created by this call or by an earlier one with the same request id. A new
@@ -44,35 +45,35 @@ pub async fn begin(
     role: Role,
     id: VmId,
 ) -> Result<(VmId, OperationId), ApiError> {
-    spec_in(&request)?;
-    let asked = asked(&request)?;
-    hear_of_bridges(backend, &request.nics).await;
+    request_spec(&request)?;
+    let idempotency = idempotency_key(&request)?;
+    wait_for_bridges(backend, &request.nics).await;
     let operation = OperationId::from_uuid(Uuid::new_v4());
-    let mut creation = Creation::new(backend, role, id, operation);
+    let mut creation = VmCreation::new(backend, role, id, operation);
     let store = backend.with_failpoint(failpoint::CREATE);
     let begun = store.change(|view, _| {
         // Before any check: what the first request named may be gone by now.
-        if let Some(first) = asked.answered(view, &backend.scope)? {
-            return Ok((None, of_first(view, &asked, &first)?));
+        if let Some(first) = idempotency.previous_request(view, &backend.scope)? {
+            return Ok((None, previous_result(view, &idempotency, &first)?));
         }
         let write = creation.decide(view, &request)?;
-        Ok((Some(asked.note(write, id, Some(operation))), (id, operation)))
+        Ok((Some(idempotency.record(write, id, Some(operation))), (id, operation)))
     });
     begun.await
 }
 
 /// The attempts to store one new VM.
-pub struct Creation<'a> {
+pub struct VmCreation<'a> {
     backend: &'a Backend,
     role: Role,
     vm: VmId,
     operation: OperationId,
     conflicts: u32,
     /// Keeps other creations on this server from choosing the same number.
-    held: Option<HeldNumber>,
+    reserved_number: Option<VmidReservation>,
 }
 
-impl<'a> Creation<'a> {
+impl<'a> VmCreation<'a> {
     pub fn new(backend: &'a Backend, role: Role, vm: VmId, operation: OperationId) -> Self {
         Self {
             backend,
@@ -80,7 +81,7 @@ impl<'a> Creation<'a> {
             vm,
             operation,
             conflicts: 0,
-            held: None,
+            reserved_number: None,
         }
     }
 
@@ -89,21 +90,21 @@ impl<'a> Creation<'a> {
         let scope = &self.backend.scope;
 
         // If many VMs are created at once, they must not all want the next address again and again.
-        let skipped = rand::random::<u32>() % (1 + MORE_ADDRESSES * self.conflicts.saturating_sub(1));
-        let visible = scope.told(view);
+        let skipped = rand::random::<u32>() % (1 + ADDRESS_SPREAD_PER_RETRY * self.conflicts.saturating_sub(1));
+        let visible = scope.redacted_view(view);
         let new = NewVm {
             skipped_addresses: skipped as usize,
-            ..parse_new(&visible, request)?
+            ..parse_new_vm(&visible, request)?
         };
         let (spec, number, write) = self.backend.admitter(self.role).create(view, &visible, self.vm, new)?;
-        refuse_name(scope, view, self.vm, &spec.name)?;
-        let number = self.number(view, number)?;
+        check_name(scope, view, self.vm, &spec.name)?;
+        let number = self.allocate_number(view, number)?;
         self.conflicts += 1;
 
         let (power, state, step) = if request.powered_off {
-            (PowerWanted::Off, OperationState::Done, "created, not started")
+            (DesiredPower::Off, OperationState::Done, "created, not started")
         } else {
-            (PowerWanted::On, OperationState::Pending, "")
+            (DesiredPower::On, OperationState::Pending, "")
         };
         let now_ms = wall_ms();
         let admission = Admission {
@@ -119,10 +120,10 @@ impl<'a> Creation<'a> {
             spec.name.clone(),
             now_ms,
         );
-        let record = VmRecord::from_parts(VmRecordParts {
+        let record = VmRecord::from_fields(VmRecordFields {
             power,
             created_at_ms: now_ms,
-            ..VmRecordParts::new(self.vm, number, spec)
+            ..VmRecordFields::new(self.vm, number, spec)
         })?;
         Ok(write
             .create_vm(record)
@@ -130,44 +131,47 @@ impl<'a> Creation<'a> {
             .requested_by(self.backend.requester.as_ref()))
     }
 
-    fn number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
+    fn allocate_number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
         match requested {
             Some(number) => Ok(number),
             None => {
-                drop(self.held.take());
-                self.held = self.backend.numbers.hold(&view.numbers, self.conflicts, rand::random());
-                self.held
+                drop(self.reserved_number.take());
+                self.reserved_number = self
+                    .backend
+                    .vmids
+                    .reserve(&view.numbers, self.conflicts, rand::random());
+                self.reserved_number
                     .as_ref()
-                    .map(HeldNumber::get)
+                    .map(VmidReservation::get)
                     .ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))
             }
         }
     }
 }
 
-pub(super) fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
+pub(super) fn idempotency_key(request: &api::CreateVmRequest) -> Result<IdempotencyKey, ApiError> {
     let content = api::CreateVmRequest {
         wait: false,
         request_id: String::new(),
         ..request.clone()
     };
-    Asked::new("CreateVm", &request.request_id, &content)
+    IdempotencyKey::new("CreateVm", &request.request_id, &content)
 }
 
 /// The specification in a request, unless it is too large to look at.
-pub(crate) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, Invalid> {
+pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec, ValidationError> {
     let mut spec = super::update::spec_of(request);
-    refuse_large(&spec)?;
+    check_size(&spec)?;
     apply_defaults(&mut spec);
     Ok(spec)
 }
 
 /// Converts a request. Its mistakes are collected, so that admission reports them together with its own.
-pub(crate) fn parse_new(view: &ClusterView, request: &api::CreateVmRequest) -> Result<NewVm, Invalid> {
-    let mut spec = spec_in(request)?;
-    let mut checks = plasmavmc_types::Checks::of("VM");
-    for (field, problem) in take_images(view, &mut spec) {
-        checks.refuse(field, problem);
+pub(crate) fn parse_new_vm(view: &ClusterView, request: &api::CreateVmRequest) -> Result<NewVm, ValidationError> {
+    let mut spec = request_spec(request)?;
+    let mut checks = plasmavmc_types::Validator::new("VM");
+    for (field, problem) in resolve_images(view, &mut spec) {
+        checks.reject(field, problem);
     }
     if let Some(cloud_init) = spec
         .cloud_init
@@ -189,24 +193,28 @@ pub(crate) fn parse_new(view: &ClusterView, request: &api::CreateVmRequest) -> R
     Ok(NewVm {
         spec,
         number,
-        has_default_replicas: request.copies == 0,
+        has_default_replicas: request.replicas == 0,
         skipped_addresses: 0,
         checks,
     })
 }
 
-fn of_first(view: &ClusterView, asked: &Asked, first: &Request) -> Result<(VmId, OperationId), ApiError> {
+fn previous_result(
+    view: &ClusterView,
+    idempotency: &IdempotencyKey,
+    first: &RequestRecord,
+) -> Result<(VmId, OperationId), ApiError> {
     let exists = |vm: &VmId| view.vms.get(vm).is_some_and(|vm| vm.record.is_some());
     first
         .vm
         .filter(exists)
         .zip(first.operation)
-        .ok_or_else(|| ApiError::RequestOutlived(asked.id()))
+        .ok_or_else(|| ApiError::RequestVmDeleted(idempotency.id()))
 }
 
 /// Gives a new VM the label of the user, unless the request has another value for it, which is refused later.
-pub fn label(scope: &Scope, request: &mut plasmavmc_proto::api::CreateVmRequest) {
-    if let Scope::Only { key, value, .. } = scope {
+pub fn add_scope_label(scope: &Scope, request: &mut plasmavmc_proto::api::CreateVmRequest) {
+    if let Scope::Limited { key, value, .. } = scope {
         let label = request.labels.entry(key.to_string());
         label.or_insert_with(|| value.to_string());
     }

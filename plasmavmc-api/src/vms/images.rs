@@ -6,16 +6,16 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_types::{Image, ImageName, VmDefaults};
 
-use crate::images::USUAL_POOL;
+use crate::images::DEFAULT_POOL;
 
 /// The user of guests whose image names none.
-const USER: &str = "cloud";
+const DEFAULT_USER: &str = "cloud";
 /// How many images an error lists.
 const MAX_LISTED: usize = 10;
 
 /// Completes a specification. Returns the fields that are wrong, with the reason.
-pub fn take_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
-    let mut problems = take_isos(view, spec);
+pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
+    let mut problems = resolve_isos(view, spec);
     let mut user = None;
     for (index, disk) in spec
         .disks
@@ -32,8 +32,8 @@ pub fn take_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, S
             continue;
         }
         match image
-            .ok_or_else(|| ("image", unknown(view, &disk.image, false)))
-            .and_then(|image| take(disk, image))
+            .ok_or_else(|| ("image", unknown_image_message(view, &disk.image, false)))
+            .and_then(|image| set_backing_image(disk, image))
         {
             Ok(()) => {}
             Err((part, problem)) => {
@@ -44,20 +44,24 @@ pub fn take_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, S
         }
     }
     if let Some(cloud_init) = spec.cloud_init.as_mut().filter(|cloud_init| cloud_init.user.is_empty()) {
-        cloud_init.user = user.unwrap_or_else(|| USER.to_owned());
+        cloud_init.user = user.unwrap_or_else(|| DEFAULT_USER.to_owned());
     }
     problems
 }
 
 /// Puts discs into the drives that name one. The file lies in the pool of the first disk, so that every host that can
 /// open this disk can open the disc, too.
-fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
-    let place_of = |disk: &api::Disk| disk.location.as_ref()?.location.clone();
-    let pool = spec.disks.iter().filter_map(place_of).find_map(|place| match place {
-        Location::Volume(volume) => Some(volume.pool),
-        Location::Path(_) => None,
-    });
-    let pool = pool.unwrap_or_else(|| USUAL_POOL.to_owned());
+fn resolve_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
+    let location_of = |disk: &api::Disk| disk.location.as_ref()?.location.clone();
+    let pool = spec
+        .disks
+        .iter()
+        .filter_map(location_of)
+        .find_map(|location| match location {
+            Location::Volume(volume) => Some(volume.pool),
+            Location::Path(_) => None,
+        });
+    let pool = pool.unwrap_or_else(|| DEFAULT_POOL.to_owned());
     let mut problems = Vec::new();
     let drives = spec.cdroms.iter_mut().enumerate();
     for (index, drive) in drives.filter(|(_, drive)| !drive.iso.is_empty() && drive.image.is_none()) {
@@ -65,7 +69,7 @@ fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)
         let image = name.and_then(|name| view.images.get(&name)).map(|image| &image.value);
         let problem = match image {
             Some(image) if image.iso => {
-                drive.image = Some(file_of(image, pool.clone()));
+                drive.image = Some(image_location(image, pool.clone()));
                 continue;
             }
             Some(image) => format!(
@@ -73,14 +77,14 @@ fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)
                  from it instead",
                 image.name
             ),
-            None => unknown(view, &drive.iso, true),
+            None => unknown_image_message(view, &drive.iso, true),
         };
         problems.push((format!("cdroms[{index}].iso"), problem));
     }
     problems
 }
 
-pub fn file_of(image: &Image, pool: String) -> api::DiskLocation {
+pub fn image_location(image: &Image, pool: String) -> api::DiskLocation {
     let file = api::Volume {
         pool,
         volume: image.digest.volume().to_string(),
@@ -90,7 +94,7 @@ pub fn file_of(image: &Image, pool: String) -> api::DiskLocation {
     }
 }
 
-fn take(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String)> {
+fn set_backing_image(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String)> {
     if image.iso {
         let problem = format!(
             "refers to image '{0}', which is an ISO image, not a disk image: insert it into a \
@@ -122,28 +126,28 @@ fn take(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String
         _ => {}
     }
     disk.backing = vec![api::BackingImage {
-        location: Some(file_of(image, volume.pool)),
+        location: Some(image_location(image, volume.pool)),
         format: api::DiskFormat::Qcow2.into(),
     }];
     Ok(())
 }
 
-fn unknown(view: &ClusterView, name: &str, is_iso: bool) -> String {
+fn unknown_image_message(view: &ClusterView, name: &str, is_iso: bool) -> String {
     let images = view.images.values().filter(|image| image.value.iso == is_iso);
     // Whoever knows the name of a copy can read a disk of somebody else.
-    let images = images.filter(|image| !image.value.name.is_copy());
+    let images = images.filter(|image| !image.value.name.is_temporary());
     let mut names = images.map(|image| image.value.name.as_str());
-    let known: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
-    let known = match (known.is_empty(), names.next()) {
+    let available: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
+    let available = match (available.is_empty(), names.next()) {
         (true, _) => "none available".to_owned(),
-        (false, None) => format!("available: {}", known.join(", ")),
-        (false, Some(_)) => format!("available: {}, and more", known.join(", ")),
+        (false, None) => format!("available: {}", available.join(", ")),
+        (false, Some(_)) => format!("available: {}, and more", available.join(", ")),
     };
     let (kind, verb) = match is_iso {
         true => ("ISO image", "Import"),
         false => ("image", "Pull"),
     };
-    format!("refers to {kind} '{name}', which is not in the cluster ({known}). {verb} it first")
+    format!("refers to {kind} '{name}', which is not in the cluster ({available}). {verb} it first")
 }
 
 /// Gives a new VM with an image or an ISO the vCPUs and the memory that its request leaves open.

@@ -3,20 +3,20 @@
 //! ```text
 //!   create    a new VM: record, name, number, request and operation in one transaction
 //!   images    disks that are made from an image of the cluster
-//!   pull_first  a new VM whose image the cluster does not have yet
+//!   auto_pull   a new VM whose image the cluster does not have yet
 //!   clone     a new VM with the specification of another one
 //!   update    changes its specification, under a generation
-//!   act       start, stop, delete and all other orders: admitted by core::lifecycle, one transaction
+//!   action    start, stop, delete and all other orders: admitted by core::lifecycle, one transaction
 //!   recover   continues a VM with an older replica of its disks
 //!   read      get, list, explain
 //!   watch     all VMs, then every change
 //! ```
 
-pub mod act;
+pub mod action;
+pub mod auto_pull;
 pub mod clone;
 pub mod create;
 mod images;
-pub mod pull_first;
 pub mod read;
 mod recover;
 pub mod service;
@@ -25,7 +25,7 @@ pub mod watch;
 
 use std::time::Duration;
 
-use plasmavmc_core::admission::unknown::has_bridges;
+use plasmavmc_core::admission::references::has_bridges;
 use plasmavmc_core::networks::addresses;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
@@ -33,19 +33,19 @@ use plasmavmc_types::{BridgeName, MacAddress, VmId};
 use tokio::time::timeout;
 
 use crate::backend::Backend;
-use crate::show::Showing;
+use crate::show::VmPresenter;
 
 /// How long to wait for hosts to report a bridge. They look for new ones once a second, and heartbeat as often.
-const TOLD_WITHIN: Duration = Duration::from_secs(3);
+const BRIDGE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The VM in its current state.
-fn shown(backend: &Backend, vm: VmId) -> Option<api::Vm> {
-    backend.look(|view, heard| Showing::new(view, heard).vm(vm))
+fn current_vm(backend: &Backend, vm: VmId) -> Option<api::Vm> {
+    backend.read_with_heartbeats(|view, heard| VmPresenter::new(view, heard).vm(vm))
 }
 
 /// Waits until hosts have reported these bridges: a user may create a bridge and at once a VM on it, but hosts report
 /// bridges with their next heartbeats.
-pub(super) async fn hear_of_bridges(backend: &Backend, nics: &[api::Nic]) {
+pub(super) async fn wait_for_bridges(backend: &Backend, nics: &[api::Nic]) {
     let bridge = |nic: &api::Nic| match &nic.network {
         Some(api::nic::Network::Bridge(bridge)) => BridgeName::new(bridge.clone()).ok(),
         _ => None,
@@ -53,14 +53,14 @@ pub(super) async fn hear_of_bridges(backend: &Backend, nics: &[api::Nic]) {
     let bridges: Vec<BridgeName> = nics.iter().filter_map(bridge).collect();
     let heard = backend.wait_for(|view| has_bridges(view, &bridges).then_some(()));
     // A bridge that no host reports is refused when the specification is checked.
-    let _ = timeout(TOLD_WITHIN, heard).await;
+    let _ = timeout(BRIDGE_REPORT_TIMEOUT, heard).await;
 }
 
 /// A random address that no VM has, for a NIC without one.
 fn new_mac(view: &ClusterView) -> MacAddress {
     loop {
         let mac = MacAddress::in_qemu_range(rand::random());
-        if addresses::holders_of(view, mac).next().is_none() {
+        if addresses::vms_with_mac(view, mac).next().is_none() {
             return mac;
         }
     }

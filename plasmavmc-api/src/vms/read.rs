@@ -12,26 +12,26 @@ use prost::Message;
 
 use crate::backend::Backend;
 use crate::error::ApiError;
-use crate::show::Showing;
+use crate::show::VmPresenter;
 use crate::{find_host, show};
 
 /// The most VMs on one page.
-const PAGE: u32 = 1000;
+const MAX_PAGE_SIZE: u32 = 1000;
 /// The most bytes on one page: clients accept 4 MiB by default.
-const PAGE_BYTES: usize = 3 << 20;
+const MAX_PAGE_BYTES: usize = 3 << 20;
 /// The most decisions and operations in an explanation.
-const EXPLAINED: usize = 20;
+const MAX_EXPLAIN_ENTRIES: usize = 20;
 
 pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::Vm, ApiError> {
     if !request.stale {
         backend.catch_up().await?;
     }
-    backend.look(|view, heard| {
+    backend.read_with_heartbeats(|view, heartbeat_ages| {
         let id = match backend.find_vm(view, &request.id) {
             Ok(id) => id,
-            Err(error) => return pending(backend, view, &request.id).ok_or(error),
+            Err(error) => return pending_vm(backend, view, &request.id).ok_or(error),
         };
-        let vm = Showing::new(view, heard).vm(id);
+        let vm = VmPresenter::new(view, heartbeat_ages).vm(id);
         vm.ok_or(ApiError::VmNotFound(request.id))
     })
 }
@@ -39,7 +39,7 @@ pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::V
 pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api::ListVmsResponse, ApiError> {
     let after = match request.page_token.as_str() {
         "" => Bound::Unbounded,
-        token => Bound::Excluded(number_of(token)?),
+        token => Bound::Excluded(parse_page_token(token)?),
     };
     for (index, state) in request.states.iter().enumerate() {
         if api::vm::State::try_from(*state).is_err() {
@@ -53,15 +53,15 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
         backend.catch_up().await?;
     }
     let size = match request.page_size {
-        0 => PAGE,
-        size => size.min(PAGE),
+        0 => MAX_PAGE_SIZE,
+        size => size.min(MAX_PAGE_SIZE),
     };
-    backend.look(|view, heard| {
+    backend.read_with_heartbeats(|view, heartbeat_ages| {
         let host = match request.host.as_str() {
             "" => None,
             host => Some(find_host(view, host)?),
         };
-        let showing = Showing::new(view, heard);
+        let presenter = VmPresenter::new(view, heartbeat_ages);
         let mut answer = api::ListVmsResponse {
             revision: view.revision,
             ..Default::default()
@@ -69,14 +69,14 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
         let mut bytes = 0;
         let mut last = None;
         for (number, Stored { value: id, .. }) in view.numbers.range((after, Bound::Unbounded)) {
-            if !backend.scope.sees(view, *id) {
+            if !backend.scope.can_see(view, *id) {
                 continue;
             }
             let placed = view.vms.get(id).and_then(|vm| vm.placement.as_ref());
             if host.is_some() && placed.map(|placement| placement.value.host) != host {
                 continue;
             }
-            let Some(vm) = showing.vm(*id) else {
+            let Some(vm) = presenter.vm(*id) else {
                 continue;
             };
             if !request.states.is_empty() && !request.states.contains(&vm.state) {
@@ -89,9 +89,9 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
             bytes += vm.encoded_len();
             let is_full = answer.vms.len() >= usize::try_from(size).unwrap_or(usize::MAX);
             if let Some(last) = last
-                && (is_full || bytes > PAGE_BYTES)
+                && (is_full || bytes > MAX_PAGE_BYTES)
             {
-                answer.next_page_token = token_of(last);
+                answer.next_page_token = page_token(last);
                 break;
             }
             answer.vms.push(vm);
@@ -101,11 +101,11 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
     })
 }
 
-fn token_of(number: VmNumber) -> String {
+fn page_token(number: VmNumber) -> String {
     format!("vmid-{}", number.get())
 }
 
-fn number_of(token: &str) -> Result<VmNumber, ApiError> {
+fn parse_page_token(token: &str) -> Result<VmNumber, ApiError> {
     let number = token.strip_prefix("vmid-").and_then(|number| number.parse().ok());
     let number = number.and_then(|number| VmNumber::new(number).ok());
     number.ok_or_else(|| ApiError::Field {
@@ -117,13 +117,13 @@ fn number_of(token: &str) -> Result<VmNumber, ApiError> {
 pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Result<api::ExplainVmResponse, ApiError> {
     backend.catch_up().await?;
     let voters = *backend.voters.borrow();
-    backend.look(|view, heard| {
-        let told = backend.scope.told(view);
-        let view = &*told;
+    backend.read_with_heartbeats(|view, heartbeat_ages| {
+        let visible = backend.scope.redacted_view(view);
+        let view = &*visible;
         let id = backend.find_vm(view, &request.id)?;
         let decisions = view.decisions.values().rev();
         let decisions = decisions.filter(|decision| decision.value.vm == Some(id));
-        let verdicts = placement::verdicts(view, heard, id);
+        let verdicts = placement::evaluate_hosts(view, heartbeat_ages, id);
         let mut operations: Vec<_> = view
             .operations
             .values()
@@ -132,9 +132,9 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
             .collect();
         operations.sort_by_key(|operation| std::cmp::Reverse((operation.created_at_ms, operation.id)));
         Ok(api::ExplainVmResponse {
-            vm: Showing::new(view, heard).vm(id),
-            summary: explain::summary(view, heard, id, voters, wall_ms()),
-            decisions: decisions.take(EXPLAINED).map(show::decision).collect(),
+            vm: VmPresenter::new(view, heartbeat_ages).vm(id),
+            summary: explain::summary(view, heartbeat_ages, id, voters, wall_ms()),
+            decisions: decisions.take(MAX_EXPLAIN_ENTRIES).map(show::decision).collect(),
             hosts: verdicts
                 .into_iter()
                 .map(|verdict| api::HostVerdict {
@@ -146,7 +146,7 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
                 .collect(),
             operations: operations
                 .into_iter()
-                .take(EXPLAINED)
+                .take(MAX_EXPLAIN_ENTRIES)
                 .map(|operation| show::operation(view, operation))
                 .collect(),
         })
@@ -154,8 +154,8 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
 }
 
 /// A VM that an operation of the caller is going to create.
-fn pending(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api::Vm> {
-    let mut planned = planned_vms(view).filter(|(.., operation)| backend.scope.lists(view, operation));
+fn pending_vm(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api::Vm> {
+    let mut planned = planned_vms(view).filter(|(.., operation)| backend.scope.can_list(view, operation));
     let (vm, name, operation) = planned.find(|(vm, name, _)| *name == reference || vm.to_string() == reference)?;
     Some(api::Vm {
         id: vm.to_string(),

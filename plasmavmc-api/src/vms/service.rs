@@ -15,55 +15,62 @@ use plasmavmc_proto::api::{
     RebootVmRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, StartVmRequest, StopVmRequest, UpdateVmRequest,
     Vm, WatchVmsRequest, WatchVmsResponse, power_vms_request,
 };
-use plasmavmc_types::{Checks, OperationKind, Probe, Role};
+use plasmavmc_types::{OperationKind, ReadinessProbe, Role, Validator};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::act::{LONGEST_S, Order, act};
-use super::{pull_first, read, recover, update, watch};
+use super::action::{MAX_TIMEOUT_S, VmActionRequest, act};
+use super::{auto_pull, read, recover, update, watch};
 use crate::caller::Caller;
-use crate::requests::Asked;
-use crate::workflow_call::{Answer, Call, select};
+use crate::requests::IdempotencyKey;
+use crate::workflow_call::{OperationResponse, WorkflowCall, select_vms};
 use crate::{Api, ApiError, connect, console, telemetry, vms};
 
 /// An order from a request that has an id, and may wait and be repeated.
 macro_rules! order {
     ($self:ident, $request:ident, $method:literal, $kind:expr, $timeout_s:expr, $edit:expr) => {{
-        let (caller, backend) = (Caller::of(&$request), $self.backend(&$request)?);
+        let (caller, backend) = (Caller::from_request(&$request), $self.backend(&$request)?);
         let request = $request.into_inner();
         let mut content = request.clone();
         content.wait = false;
         content.request_id.clear();
-        let asked = Asked::new($method, &request.request_id, &content)?;
-        let mut order = Order::new(request.id.clone(), $kind(&request), request.wait, $timeout_s(&request));
+        let asked = IdempotencyKey::new($method, &request.request_id, &content)?;
+        let mut order = VmActionRequest::new(request.id.clone(), $kind(&request), request.wait, $timeout_s(&request));
         $edit(&mut order, &request);
         Ok(Response::new(act(&backend, order, asked, caller).await?))
     }};
     ($self:ident, $request:ident, $method:literal, $kind:expr, $timeout_s:expr) => {
-        order!($self, $request, $method, $kind, $timeout_s, |_: &mut Order, _: &_| {})
+        order!(
+            $self,
+            $request,
+            $method,
+            $kind,
+            $timeout_s,
+            |_: &mut VmActionRequest, _: &_| {}
+        )
     };
 }
 
-pub fn hide_user_data(role: Role, vm: &mut Vm) {
+pub fn redact_vm(role: Role, vm: &mut Vm) {
     if let Some(spec) = &mut vm.spec {
-        hide_from(role, spec);
+        redact_spec(role, spec);
     }
 }
 
 /// What users tell cloud-init often contains passwords of the guest. Only those who may use VMs see it.
-pub fn hide_from(role: Role, spec: &mut api::VmSpec) {
+pub fn redact_spec(role: Role, spec: &mut api::VmSpec) {
     let hidden = spec.cloud_init.as_mut();
-    let hidden = hidden.filter(|told| role < Role::Operator && !told.user_data.is_empty());
-    if let Some(told) = hidden {
-        "(hidden: requires the operator role)".clone_into(&mut told.user_data);
+    let hidden = hidden.filter(|cloud_init| role < Role::Operator && !cloud_init.user_data.is_empty());
+    if let Some(cloud_init) = hidden {
+        "(hidden: requires the operator role)".clone_into(&mut cloud_init.user_data);
     }
 }
 
 #[tonic::async_trait]
 impl VmService for Api {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
-        let caller = Caller::of(&request);
-        let vm = pull_first::create(&*self.place()?, &self.backend(&request)?, request.into_inner(), caller).await?;
+        let caller = Caller::from_request(&request);
+        let vm = auto_pull::create(&*self.member()?, &self.backend(&request)?, request.into_inner(), caller).await?;
         Ok(Response::new(vm))
     }
 
@@ -90,25 +97,25 @@ impl VmService for Api {
     }
 
     async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {
-        let role = Caller::of(&request).role;
+        let role = Caller::from_request(&request).role;
         let mut vm = read::get(&self.backend(&request)?, request.into_inner()).await?;
-        hide_user_data(role, &mut vm);
-        let place = self.place()?;
-        vm.telemetry = vm.id.parse().ok().and_then(|id| place.local.latest_telemetry(id));
+        redact_vm(role, &mut vm);
+        let member = self.member()?;
+        vm.telemetry = vm.id.parse().ok().and_then(|id| member.local.latest_telemetry(id));
         Ok(Response::new(vm))
     }
 
     async fn list_vms(&self, request: Request<ListVmsRequest>) -> Result<Response<ListVmsResponse>, Status> {
-        let role = Caller::of(&request).role;
+        let role = Caller::from_request(&request).role;
         let mut answer = read::list(&self.backend(&request)?, request.into_inner()).await?;
         for vm in &mut answer.vms {
-            hide_user_data(role, vm);
+            redact_vm(role, vm);
         }
         Ok(Response::new(answer))
     }
 
     async fn update_vm(&self, request: Request<UpdateVmRequest>) -> Result<Response<Vm>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Caller::from_request(&request);
         let vm = update::update(&self.backend(&request)?, request.into_inner(), caller).await?;
         Ok(Response::new(vm))
     }
@@ -117,7 +124,7 @@ impl VmService for Api {
         &self,
         request: Request<UpdateVmRequest>,
     ) -> Result<Response<api::VmUpdatePreview>, Status> {
-        let role = Caller::of(&request).role;
+        let role = Caller::from_request(&request).role;
         let preview = update::preview(&self.backend(&request)?, request.get_ref(), role).await?;
         Ok(Response::new(preview))
     }
@@ -129,7 +136,7 @@ impl VmService for Api {
             "DeleteVm",
             |_: &DeleteVmRequest| OperationKind::Delete,
             |_: &DeleteVmRequest| 0,
-            |order: &mut Order, request: &DeleteVmRequest| {
+            |order: &mut VmActionRequest, request: &DeleteVmRequest| {
                 order.force_delete = request.force;
                 order.keep_disks = request.keep_disks;
                 order.generation = request.generation;
@@ -198,7 +205,7 @@ impl VmService for Api {
             "MigrateVm",
             |_: &_| OperationKind::Migrate,
             |request: &api::MigrateVmRequest| request.timeout_s,
-            |order: &mut Order, request: &api::MigrateVmRequest| {
+            |order: &mut VmActionRequest, request: &api::MigrateVmRequest| {
                 order.destination = Some(request.host.clone()).filter(|host| !host.is_empty());
                 order.bandwidth_mb = NonZeroU64::new(request.bandwidth_mb);
                 order.is_cold = request.cold;
@@ -207,34 +214,34 @@ impl VmService for Api {
     }
 
     async fn recover_vm(&self, request: Request<api::RecoverVmRequest>) -> Result<Response<Vm>, Status> {
-        let vm = recover::recover(&*self.place()?, &self.backend(&request)?, request.into_inner()).await?;
+        let vm = recover::recover(&*self.member()?, &self.backend(&request)?, request.into_inner()).await?;
         Ok(Response::new(vm))
     }
 
     type WatchVmsStream = BoxStream<'static, Result<WatchVmsResponse, Status>>;
 
     async fn watch_vms(&self, request: Request<WatchVmsRequest>) -> Result<Response<Self::WatchVmsStream>, Status> {
-        let backend = self.backend(&request)?.called_by(request.remote_addr());
-        let role = Caller::of(&request).role;
+        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let role = Caller::from_request(&request).role;
         let messages = watch::watch(backend, request.into_inner()).await?;
-        let seen = move |mut message: WatchVmsResponse| {
+        let redact = move |mut message: WatchVmsResponse| {
             for change in &mut message.changes {
                 if let Some(Change::Vm(vm)) = &mut change.change {
-                    hide_user_data(role, vm);
+                    redact_vm(role, vm);
                 }
             }
             message
         };
-        let messages = ReceiverStream::new(messages).map(move |message| message.map(seen));
+        let messages = ReceiverStream::new(messages).map(move |message| message.map(redact));
         Ok(Response::new(messages.boxed()))
     }
 
     async fn explain_vm(&self, request: Request<ExplainVmRequest>) -> Result<Response<ExplainVmResponse>, Status> {
-        let role = Caller::of(&request).role;
+        let role = Caller::from_request(&request).role;
         let mut explained: api::ExplainVmResponse =
             read::explain(&self.backend(&request)?, request.into_inner()).await?;
         if let Some(vm) = &mut explained.vm {
-            hide_user_data(role, vm);
+            redact_vm(role, vm);
         }
         Ok(Response::new(explained))
     }
@@ -244,19 +251,19 @@ impl VmService for Api {
         request: Request<GetVmTelemetryRequest>,
     ) -> Result<Response<api::agent::Telemetry>, Status> {
         let backend = self.backend(&request)?;
-        let place = self.place()?;
-        let answer = telemetry::anywhere(&place, &backend, request.get_ref()).await?;
+        let member = self.member()?;
+        let answer = telemetry::fetch(&member, &backend, request.get_ref()).await?;
         Ok(Response::new(answer))
     }
 
-    type ConnectStream = connect::Output;
+    type ConnectStream = connect::ConnectOutputStream;
 
     async fn connect(
         &self,
         request: Request<Streaming<ConnectRequest>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        let backend = self.backend(&request)?.called_by(request.remote_addr());
-        let output = connect::anywhere(self.place()?, &backend, request.into_inner()).await?;
+        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let output = connect::open(self.member()?, &backend, request.into_inner()).await?;
         Ok(Response::new(output))
     }
 
@@ -266,8 +273,8 @@ impl VmService for Api {
         &self,
         request: Request<Streaming<ConsoleInput>>,
     ) -> Result<Response<Self::ConsoleStream>, Status> {
-        let backend = self.backend(&request)?.called_by(request.remote_addr());
-        let output = console::anywhere(self.place()?, &backend, request.into_inner()).await?;
+        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let output = console::open(self.member()?, &backend, request.into_inner()).await?;
         Ok(Response::new(output))
     }
 }
@@ -276,17 +283,17 @@ const MAX_CHECKS: usize = 16;
 
 const DEFAULT_CHECK_TIMEOUT_S: u32 = 300;
 
-async fn begin_clone(api: &Api, request: Request<api::CloneVmRequest>) -> Answer {
-    let call = Call::new(api, "CloneVm", request, |it| (&mut it.request_id, &mut it.wait))?;
+async fn begin_clone(api: &Api, request: Request<api::CloneVmRequest>) -> OperationResponse {
+    let call = WorkflowCall::new(api, "CloneVm", request, |it| (&mut it.request_id, &mut it.wait))?;
     call.begin(|items, view, _| vms::clone::plan(items, &call.backend, view, call.caller.role, &call.request))
         .await
 }
 
-async fn begin_power(api: &Api, request: Request<api::PowerVmsRequest>) -> Answer {
-    let call = Call::new(api, "PowerVms", request, |it| (&mut it.request_id, &mut it.wait))?;
+async fn begin_power(api: &Api, request: Request<api::PowerVmsRequest>) -> OperationResponse {
+    let call = WorkflowCall::new(api, "PowerVms", request, |it| (&mut it.request_id, &mut it.wait))?;
     let options = power_options(&call.request)?;
     call.begin(|items, view, _| {
-        let vms = select(&call.backend, view, &call.request.vms, &call.request.labels)?;
+        let vms = select_vms(&call.backend, view, &call.request.vms, &call.request.labels)?;
         Ok(plans::power(items, view, vms, &options))
     })
     .await
@@ -294,15 +301,15 @@ async fn begin_power(api: &Api, request: Request<api::PowerVmsRequest>) -> Answe
 
 fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiError> {
     use power_vms_request::Action;
-    let mut checks = Checks::of("request");
+    let mut checks = Validator::new("request");
     checks.require(request.action() != Action::Unspecified, "action", || {
         "is required".to_owned()
     });
     checks.require(!request.vms.is_empty() || !request.labels.is_empty(), "vms", || {
         "or labels are required".to_owned()
     });
-    checks.require_range("timeout_s", request.timeout_s, 0..=LONGEST_S);
-    checks.require_range("check_timeout_s", request.check_timeout_s, 0..=LONGEST_S);
+    checks.require_range("timeout_s", request.timeout_s, 0..=MAX_TIMEOUT_S);
+    checks.require_range("check_timeout_s", request.check_timeout_s, 0..=MAX_TIMEOUT_S);
     checks.require_at_most(
         "checks",
         request.checks.len(),
@@ -312,7 +319,7 @@ fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiErro
             MAX_CHECKS
         },
     );
-    let probes: Option<Vec<Probe>> = request.checks.iter().map(|text| parse_probe(text)).collect();
+    let probes: Option<Vec<ReadinessProbe>> = request.checks.iter().map(|text| parse_probe(text)).collect();
     checks.require(probes.is_some(), "checks", || {
         "must each be agent, ip, cloud-init, port=NUMBER or service=UNIT".to_owned()
     });
@@ -333,13 +340,13 @@ fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiErro
     })?)
 }
 
-fn parse_probe(text: &str) -> Option<Probe> {
+fn parse_probe(text: &str) -> Option<ReadinessProbe> {
     match text.split_once('=').unwrap_or((text, "")) {
-        ("agent", "") => Some(Probe::Agent),
-        ("ip", "") => Some(Probe::Address),
-        ("cloud-init", "") => Some(Probe::CloudInit),
-        ("port", port) => port.parse().ok().map(Probe::Port),
-        ("service", unit) if (1..=255).contains(&unit.len()) => Some(Probe::Service(unit.to_owned())),
+        ("agent", "") => Some(ReadinessProbe::Agent),
+        ("ip", "") => Some(ReadinessProbe::Address),
+        ("cloud-init", "") => Some(ReadinessProbe::CloudInit),
+        ("port", port) => port.parse().ok().map(ReadinessProbe::Port),
+        ("service", unit) if (1..=255).contains(&unit.len()) => Some(ReadinessProbe::Service(unit.to_owned())),
         _ => None,
     }
 }
@@ -364,7 +371,7 @@ mod tests {
                 spec: Some(spec),
                 ..Default::default()
             };
-            hide_user_data(role, &mut vm);
+            redact_vm(role, &mut vm);
             let told = vm.spec.unwrap().cloud_init.unwrap();
             assert_eq!(told.user_data.contains("rosebud"), role >= Role::Operator, "{role}");
             assert_eq!(told.user, "debian");

@@ -1,22 +1,22 @@
 //! UpdateVm: changes the specification of a VM. A running VM stays as it was started; the next start uses the new one.
 
 use plasmavmc_core::access::scope::find_referenced;
-use plasmavmc_core::admission::{AdmissionError, refuse_stale};
+use plasmavmc_core::admission::{AdmissionError, check_generation};
 use plasmavmc_core::backups;
 use plasmavmc_core::view::{ClusterView, Stored};
-use plasmavmc_core::vms::devices::Difference;
+use plasmavmc_core::vms::devices::SpecDiff;
 use plasmavmc_proto::api;
-use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
+use plasmavmc_proto::convert::spec::{check_size, spec_from_api};
 use plasmavmc_store::{Key, Transaction, failpoint};
-use plasmavmc_types::{Checks, Role, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{Role, Validator, VmId, VmRecord, VmSpec};
 
-use super::images::take_images;
-use super::{hear_of_bridges, new_mac, shown};
+use super::images::resolve_images;
+use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::requests::Asked;
-use crate::show::Showing;
+use crate::requests::IdempotencyKey;
+use crate::show::VmPresenter;
 
 macro_rules! fields {
     ($($field:ident),* $(,)?) => {
@@ -66,27 +66,29 @@ fields!(
     labels,
     affinity,
     cloud_init,
-    protected,
+    deletion_protection,
     tpm,
     exposed_ports,
     allowed_ports,
     ready_when,
-    copies,
+    replicas,
     notes,
 );
 
 pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {
-    refuse_large_request(&request)?;
+    check_request_size(&request)?;
     let content = api::UpdateVmRequest {
         request_id: String::new(),
         ..request.clone()
     };
-    let asked = Asked::new("UpdateVm", &request.request_id, &content)?;
-    match updated(backend, &request, &asked, caller.role).await? {
+    let idempotency_key = IdempotencyKey::new("UpdateVm", &request.request_id, &content)?;
+    match commit_update(backend, &request, &idempotency_key, caller.role).await? {
         // Return what this call wrote, without later changes by others: a caller that builds on those would undo them
         // unnoticed.
-        Updated::Now(record) => Ok(backend.look(|view, heard| Showing::new(view, heard).vm_as(&record))),
-        Updated::Before(vm) => shown(backend, vm).ok_or(ApiError::VmNotFound(request.id)),
+        UpdateOutcome::Applied(record) => {
+            Ok(backend.read_with_heartbeats(|view, heard| VmPresenter::new(view, heard).vm_from_record(&record)))
+        }
+        UpdateOutcome::AlreadyApplied(vm) => current_vm(backend, vm).ok_or(ApiError::VmNotFound(request.id)),
     }
 }
 
@@ -96,62 +98,67 @@ pub async fn preview(
     request: &api::UpdateVmRequest,
     role: Role,
 ) -> Result<api::VmUpdatePreview, ApiError> {
-    refuse_large_request(request)?;
+    check_request_size(request)?;
     backend.catch_up().await?;
-    let (seen, spec) = backend.cache.read(|view| next_spec(backend, view, role, request))?;
-    let (vm, old) = (seen.value.id(), seen.value.spec());
-    let runs = shown(backend, vm).is_some_and(|vm| vm.pid != 0);
-    let later = runs.then(|| Difference::between(old, &spec).later);
+    let (stored, spec) = backend.cache.read(|view| next_spec(backend, view, role, request))?;
+    let (vm, old) = (stored.value.id(), stored.value.spec());
+    let runs = current_vm(backend, vm).is_some_and(|vm| vm.pid != 0);
+    let later = runs.then(|| SpecDiff::between(old, &spec).needs_restart);
     Ok(api::VmUpdatePreview {
         at_next_start: later.unwrap_or_default(),
     })
 }
 
 /// A request is merged while the cache is locked, and each path copies its field.
-fn refuse_large_request(request: &api::UpdateVmRequest) -> Result<(), ApiError> {
-    request.spec.iter().try_for_each(refuse_large)?;
-    let mut checks = Checks::of("update");
+fn check_request_size(request: &api::UpdateVmRequest) -> Result<(), ApiError> {
+    request.spec.iter().try_for_each(check_size)?;
+    let mut checks = Validator::new("update");
     let paths = request.update_mask.as_ref().map_or(0, |mask| mask.paths.len());
     checks.require_at_most("update_mask.paths", paths, 2 * FIELDS.len());
     Ok(checks.finish(())?)
 }
 
-enum Updated {
-    Now(Box<VmRecord>),
+enum UpdateOutcome {
+    Applied(Box<VmRecord>),
     /// Updated by an earlier call with the same request id.
-    Before(VmId),
+    AlreadyApplied(VmId),
 }
 
-async fn updated(
+async fn commit_update(
     backend: &Backend,
     request: &api::UpdateVmRequest,
-    asked: &Asked,
+    idempotency_key: &IdempotencyKey,
     role: Role,
-) -> Result<Updated, ApiError> {
-    if let Some(wanted) = &request.spec
+) -> Result<UpdateOutcome, ApiError> {
+    if let Some(requested) = &request.spec
         && changes_nics(request)
     {
-        hear_of_bridges(backend, &wanted.nics).await;
+        wait_for_bridges(backend, &requested.nics).await;
     }
     let store = backend.with_failpoint(failpoint::UPDATE);
     let updated = store.change(|view, _| {
-        if let Some(first) = asked.answered(view, &backend.scope)? {
-            let vm = first.vm.ok_or_else(|| ApiError::RequestOutlived(asked.id()))?;
-            return Ok((None, Updated::Before(vm)));
+        if let Some(first) = idempotency_key.previous_request(view, &backend.scope)? {
+            let vm = first
+                .vm
+                .ok_or_else(|| ApiError::RequestVmDeleted(idempotency_key.id()))?;
+            return Ok((None, UpdateOutcome::AlreadyApplied(vm)));
         }
-        let (seen, spec) = next_spec(backend, view, role, request)?;
-        let vm = seen.value.id();
-        let write = asked.note(Transaction::new().expect(Key::VmRecord(vm), seen.revision), vm, None);
-        if *seen.value.spec() == spec {
+        let (stored, spec) = next_spec(backend, view, role, request)?;
+        let vm = stored.value.id();
+        let write = idempotency_key.record(Transaction::new().expect(Key::VmRecord(vm), stored.revision), vm, None);
+        if *stored.value.spec() == spec {
             // The request is recorded all the same: repeated after others have changed the VM, it must not undo that.
-            return Ok((asked.has_id().then_some(write), Updated::Now(Box::new(seen.value))));
+            return Ok((
+                idempotency_key.has_id().then_some(write),
+                UpdateOutcome::Applied(Box::new(stored.value)),
+            ));
         }
-        let record = seen.value.with_spec(spec.clone())?;
+        let record = stored.value.with_spec(spec.clone())?;
         let write = backend
             .scope
-            .charged(view, vm, &spec, write.change_vm(&seen.value, record.clone()))?;
-        let write = backups::follow_rename(view, &seen.value, &spec.name, write);
-        Ok((Some(write), Updated::Now(Box::new(record))))
+            .charge_vm(view, vm, &spec, write.update_vm(&stored.value, record.clone()))?;
+        let write = backups::follow_rename(view, &stored.value, &spec.name, write);
+        Ok((Some(write), UpdateOutcome::Applied(Box::new(record))))
     });
     updated.await
 }
@@ -173,11 +180,11 @@ fn next_spec(
     request: &api::UpdateVmRequest,
 ) -> Result<(Stored<VmRecord>, VmSpec), ApiError> {
     let admitter = backend.admitter(role);
-    let visible = backend.scope.told(view);
+    let visible = backend.scope.redacted_view(view);
     let id = backend.find_vm(&visible, &request.id)?;
     let record = view.vms.get(&id).and_then(|vm| vm.record.clone());
     let record = record.ok_or_else(|| ApiError::VmNotFound(request.id.clone()))?;
-    refuse_stale(&record.value, request.generation)?;
+    check_generation(&record.value, request.generation)?;
     let spec = parse_update(&visible, record.value.spec(), request)?;
     let spec = admitter.update(view, &visible, &record.value, &spec)?;
     Ok((record, spec))
@@ -190,7 +197,7 @@ pub(crate) fn parse_update(
     request: &api::UpdateVmRequest,
 ) -> Result<VmSpec, AdmissionError> {
     let mut merged = merge(old, request)?;
-    if let Some((field, problem)) = take_images(view, &mut merged).into_iter().next() {
+    if let Some((field, problem)) = resolve_images(view, &mut merged).into_iter().next() {
         return Err(AdmissionError::Field { field, problem });
     }
     let spec = spec_from_api(
@@ -207,18 +214,18 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
         field: field.to_owned(),
         problem,
     };
-    let wanted = request
+    let requested = request
         .spec
         .clone()
         .ok_or_else(|| field("spec", "is required".to_owned()))?;
     let paths = request.update_mask.as_ref().map(|mask| mask.paths.as_slice());
     let mut merged = match paths.unwrap_or_default() {
-        [] => wanted,
+        [] => requested,
         paths => {
             let mut merged = current.clone();
             for (index, path) in paths.iter().enumerate() {
                 let path = path.strip_prefix("spec.").unwrap_or(path);
-                if !take_over(path, &wanted, &mut merged) {
+                if !take_over(path, &requested, &mut merged) {
                     let problem = format!("is {path:?}, expected one of {}", FIELDS.join(", "));
                     return Err(field(&format!("update_mask.paths[{index}]"), problem));
                 }
@@ -226,42 +233,46 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
             merged
         }
     };
-    if merged.copies == 0 {
-        merged.copies = current.copies;
+    if merged.replicas == 0 {
+        merged.replicas = current.replicas;
     }
     // A NIC keeps its addresses unless it is given others.
     for nic in &mut merged.nics {
-        let Some(known) = current.nics.iter().find(|known| known.name == nic.name) else {
+        let Some(existing) = current.nics.iter().find(|existing| existing.name == nic.name) else {
             continue;
         };
         if nic.mac.is_empty() {
-            nic.mac.clone_from(&known.mac);
+            nic.mac.clone_from(&existing.mac);
         }
-        if nic.address.is_empty() && nic.network == known.network {
-            nic.address.clone_from(&known.address);
+        if nic.address.is_empty() && nic.network == existing.network {
+            nic.address.clone_from(&existing.address);
         }
     }
-    if let (Some(cloud_init), Some(known)) = (&mut merged.cloud_init, &current.cloud_init)
+    if let (Some(cloud_init), Some(existing)) = (&mut merged.cloud_init, &current.cloud_init)
         && cloud_init.user.is_empty()
     {
-        cloud_init.user.clone_from(&known.user);
+        cloud_init.user.clone_from(&existing.user);
     }
     // A drive keeps its disc, also if there is a newer image of that name. With another name, it gets another disc.
     for drive in &mut merged.cdroms {
-        match current.cdroms.iter().find(|known| known.name == drive.name) {
-            Some(known) if known.iso != drive.iso && known.image == drive.image => drive.image = None,
-            Some(known) if known.iso == drive.iso && !drive.iso.is_empty() => drive.image.clone_from(&known.image),
+        match current.cdroms.iter().find(|existing| existing.name == drive.name) {
+            Some(existing) if existing.iso != drive.iso && existing.image == drive.image => drive.image = None,
+            Some(existing) if existing.iso == drive.iso && !drive.iso.is_empty() => {
+                drive.image.clone_from(&existing.image)
+            }
             _ => {}
         }
     }
     // A disk stays what it was made from, also if there is a newer image of that name.
     for disk in merged.disks.iter_mut().filter(|disk| disk.backing.is_empty()) {
-        let known = current.disks.iter().find(|known| known.name == disk.name);
-        if let Some(known) = known.filter(|known| known.image == disk.image && known.location == disk.location) {
-            disk.backing.clone_from(&known.backing);
+        let existing = current.disks.iter().find(|existing| existing.name == disk.name);
+        if let Some(existing) =
+            existing.filter(|existing| existing.image == disk.image && existing.location == disk.location)
+        {
+            disk.backing.clone_from(&existing.backing);
             // Of a disk that was created as large as its image.
             if disk.size_mb == 0 {
-                disk.size_mb = known.size_mb;
+                disk.size_mb = existing.size_mb;
             }
         }
     }

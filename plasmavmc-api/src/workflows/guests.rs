@@ -5,14 +5,14 @@ use std::time::Duration;
 use futures::stream;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{connect_request, exec_end, guest_part};
-use plasmavmc_store::peers::Server;
-use plasmavmc_types::{OperationError, Probe, VmId};
+use plasmavmc_store::peers::NodeRpcClient;
+use plasmavmc_types::{OperationError, ReadinessProbe, VmId};
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
-use super::item::{Item, Polled, failed};
+use super::item::{ItemContext, PollResult, precondition_error};
 use crate::ApiError;
-use crate::console::{no_connection, owner};
+use crate::console::{locate_cached, no_connection};
 use crate::guests::forward;
 
 const HOST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 10;
 const SSH_PORT: u16 = 22;
 
 /// A guest or a host that does not answer is worth another try. A refusal is not.
-fn polled<T>(answer: Result<T, Status>) -> Polled<T> {
+fn to_poll_result<T>(answer: Result<T, Status>) -> PollResult<T> {
     let status = match answer {
         Ok(answer) => return Ok(Ok(answer)),
         Err(status) => status,
@@ -39,22 +39,28 @@ fn polled<T>(answer: Result<T, Status>) -> Polled<T> {
     }
 }
 
-async fn ask<T, F: Future<Output = Result<Response<T>, Status>> + Send>(
-    item: &Item<'_>,
+async fn call_vm_host<T, F: Future<Output = Result<Response<T>, Status>> + Send>(
+    item: &ItemContext<'_>,
     vm: VmId,
-    call: impl FnOnce(Server) -> F,
+    call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<T, Status> {
-    let owner = owner(&item.backend, &vm.to_string(), no_connection)?;
+    let owner = locate_cached(&item.backend, &vm.to_string(), no_connection)?;
     forward(item.member, &owner, HOST_TIMEOUT, call).await
 }
 
-pub async fn health(item: &Item<'_>, vm: VmId) -> Polled<api::GuestHealth> {
+pub async fn health(item: &ItemContext<'_>, vm: VmId) -> PollResult<api::GuestHealth> {
     let request = api::CheckGuestRequest { id: vm.to_string() };
-    polled(ask(item, vm, |mut server| async move { server.check_guest(request).await }).await)
+    to_poll_result(call_vm_host(item, vm, |mut server| async move { server.check_guest(request).await }).await)
 }
 
 /// Returns the output of a program if it succeeds.
-pub async fn exec(item: &Item<'_>, vm: VmId, program: &str, arguments: &[&str], input: &str) -> Polled<String> {
+pub async fn exec(
+    item: &ItemContext<'_>,
+    vm: VmId,
+    program: &str,
+    arguments: &[&str],
+    input: &str,
+) -> PollResult<String> {
     let request = api::ExecInGuestRequest {
         id: vm.to_string(),
         program: program.to_owned(),
@@ -63,7 +69,7 @@ pub async fn exec(item: &Item<'_>, vm: VmId, program: &str, arguments: &[&str], 
         timeout_s: PROGRAM_TIMEOUT_S,
     };
     let run = async {
-        let mut messages = ask(
+        let mut messages = call_vm_host(
             item,
             vm,
             |mut server| async move { server.exec_in_guest(request).await },
@@ -83,17 +89,17 @@ pub async fn exec(item: &Item<'_>, vm: VmId, program: &str, arguments: &[&str], 
         }
     };
     let ended = timeout(HOST_TIMEOUT + Duration::from_secs(PROGRAM_TIMEOUT_S.into()), run).await;
-    polled(ended.unwrap_or_else(|_| Err(Status::unavailable("the VM's host did not respond"))))
+    to_poll_result(ended.unwrap_or_else(|_| Err(Status::unavailable("the VM's host did not respond"))))
 }
 
-async fn connect(item: &Item<'_>, vm: VmId, port: u16) -> Polled<()> {
+async fn connect(item: &ItemContext<'_>, vm: VmId, port: u16) -> PollResult<()> {
     let first = api::ConnectRequest {
         id: vm.to_string(),
         target: Some(connect_request::Target::Port(port.into())),
         data: Vec::new(),
     };
-    polled(
-        ask(item, vm, |mut server| async move {
+    to_poll_result(
+        call_vm_host(item, vm, |mut server| async move {
             server.connect(stream::iter([first])).await
         })
         .await
@@ -102,13 +108,18 @@ async fn connect(item: &Item<'_>, vm: VmId, port: u16) -> Polled<()> {
 }
 
 /// Waits until a guest passes a check.
-pub async fn probe(item: &Item<'_>, vm: VmId, probe: &Probe, timeout_s: u32) -> Result<String, ApiError> {
+pub async fn probe(
+    item: &ItemContext<'_>,
+    vm: VmId,
+    probe: &ReadinessProbe,
+    timeout_s: u32,
+) -> Result<String, ApiError> {
     let name = match probe {
-        Probe::Agent => "the guest agent".to_owned(),
-        Probe::Address => "the network".to_owned(),
-        Probe::CloudInit => "cloud-init".to_owned(),
-        Probe::Port(port) => format!("port {port}"),
-        Probe::Service(unit) => format!("the service {unit}"),
+        ReadinessProbe::Agent => "the guest agent".to_owned(),
+        ReadinessProbe::Address => "the network".to_owned(),
+        ReadinessProbe::CloudInit => "cloud-init".to_owned(),
+        ReadinessProbe::Port(port) => format!("port {port}"),
+        ReadinessProbe::Service(unit) => format!("the service {unit}"),
     };
     let check = || async {
         Ok(probe_once(item, vm, probe)
@@ -119,17 +130,17 @@ pub async fn probe(item: &Item<'_>, vm: VmId, probe: &Probe, timeout_s: u32) -> 
     Ok(format!("{name} is ready"))
 }
 
-async fn probe_once(item: &Item<'_>, vm: VmId, probe: &Probe) -> Polled<()> {
+async fn probe_once(item: &ItemContext<'_>, vm: VmId, probe: &ReadinessProbe) -> PollResult<()> {
     match probe {
-        Probe::Port(port) => return connect(item, vm, port.get()).await,
-        Probe::Service(unit) => {
+        ReadinessProbe::Port(port) => return connect(item, vm, port.get()).await,
+        ReadinessProbe::Service(unit) => {
             return Ok(exec(item, vm, "systemctl", &["is-active", "--", unit], "")
                 .await?
                 .map(drop));
         }
         // The guest may have no agent.
-        Probe::Address if matches!(connect(item, vm, SSH_PORT).await, Ok(Ok(()))) => return Ok(Ok(())),
-        Probe::Agent | Probe::Address | Probe::CloudInit => {}
+        ReadinessProbe::Address if matches!(connect(item, vm, SSH_PORT).await, Ok(Ok(()))) => return Ok(Ok(())),
+        ReadinessProbe::Agent | ReadinessProbe::Address | ReadinessProbe::CloudInit => {}
     }
     // Until the agent answers, the status may still have the facts from before a reboot.
     let answers = |health: api::GuestHealth| {
@@ -147,9 +158,9 @@ async fn probe_once(item: &Item<'_>, vm: VmId, probe: &Probe) -> Polled<()> {
         .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.guest.clone()))
         .unwrap_or_default();
     match (probe, facts.cloud_init_errors) {
-        (Probe::Address, _) if facts.addresses.is_empty() => Ok(Err("the guest has no IP address".to_owned())),
-        (Probe::CloudInit, None) => Ok(Err("not finished yet".to_owned())),
-        (Probe::CloudInit, Some(errors)) if !errors.is_empty() => Err(failed(
+        (ReadinessProbe::Address, _) if facts.addresses.is_empty() => Ok(Err("the guest has no IP address".to_owned())),
+        (ReadinessProbe::CloudInit, None) => Ok(Err("not finished yet".to_owned())),
+        (ReadinessProbe::CloudInit, Some(errors)) if !errors.is_empty() => Err(precondition_error(
             "CLOUD_INIT_FAILED",
             format!("cloud-init failed: {}", errors.join("; ")),
         )),

@@ -5,10 +5,10 @@ use std::time::Duration;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::{cancel, workflow};
-use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Key, Running, Transaction, failpoint, task};
+use plasmavmc_store::{Key, RunningOperation, Transaction, failpoint, task};
 use plasmavmc_types::{
     HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, Role, ShortName, VmId, WorkAction,
     WorkItem,
@@ -17,24 +17,24 @@ use tokio::time::{Instant, sleep};
 
 use super::{guests, patch, upgrade};
 use crate::one_line::one_line;
-use crate::vms::act::Order;
-use crate::vms::create::Creation;
-use crate::vms::{act, clone, pull_first};
+use crate::vms::action::VmActionRequest;
+use crate::vms::create::VmCreation;
+use crate::vms::{action, auto_pull, clone};
 use crate::{ApiError, Backend, Member, images};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an item is repeated after a transient error.
 const MAX_RETRIES: u32 = 60;
 
-pub async fn run(member: &Member, running: &Running, id: OperationId, is_cleanup: bool) {
-    let may_pass =
+pub async fn run(member: &Member, running: &RunningOperation, id: OperationId, is_cleanup: bool) {
+    let is_retryable =
         |error: &OperationError| workflow::is_transient(error) || is_cleanup && workflow::delays_cleanup(error);
     edit(running, id, |item| item.state = OperationState::Running).await;
     let mut retries = 0..MAX_RETRIES;
     let outcome = loop {
-        let attempt = async { Item::load(member, running, id)?.execute().await };
+        let attempt = async { ItemContext::load(member, running, id)?.execute().await };
         match task::boxed(attempt).await.map_err(OperationError::from) {
-            Err(error) if may_pass(&error) && retries.next().is_some() => sleep(POLL_INTERVAL).await,
+            Err(error) if is_retryable(&error) && retries.next().is_some() => sleep(POLL_INTERVAL).await,
             outcome => break outcome,
         }
         // Waits for a quorum, so that an outage does not use up the retries.
@@ -43,30 +43,30 @@ pub async fn run(member: &Member, running: &Running, id: OperationId, is_cleanup
     edit(running, id, |item| workflow::end_item(item, &outcome)).await;
 }
 
-async fn edit(running: &Running, id: OperationId, edit: impl Fn(&mut WorkItem) + Sync) {
+async fn edit(running: &RunningOperation, id: OperationId, edit: impl Fn(&mut WorkItem) + Sync) {
     running
         .update(|operation| workflow::item_mut(operation, id).into_iter().for_each(&edit))
         .await;
 }
 
-pub fn failed(reason: &str, message: impl Into<String>) -> ApiError {
+pub fn precondition_error(reason: &str, message: impl Into<String>) -> ApiError {
     Code::FailedPrecondition.error(reason, message).into()
 }
 
 /// What a poll finds: its result, or what it still waits for.
-pub type Polled<T> = Result<Result<T, String>, ApiError>;
+pub type PollResult<T> = Result<Result<T, String>, ApiError>;
 
-pub struct Item<'a> {
+pub struct ItemContext<'a> {
     pub member: &'a Member,
     /// It sees what the requester sees.
     pub backend: Backend,
     pub record: WorkItem,
-    running: &'a Running,
+    running: &'a RunningOperation,
     role: Role,
 }
 
-impl<'a> Item<'a> {
-    fn load(member: &'a Member, running: &'a Running, id: OperationId) -> Result<Self, ApiError> {
+impl<'a> ItemContext<'a> {
+    fn load(member: &'a Member, running: &'a RunningOperation, id: OperationId) -> Result<Self, ApiError> {
         member.backend.cache.read(|view| {
             let operation = &running.stored(view)?.value;
             let record = operation
@@ -75,7 +75,7 @@ impl<'a> Item<'a> {
                 .ok_or_else(operations::interrupted)?
                 .clone();
             // A VM must not stay off because its user was removed.
-            let (role, scope) = workflow::rights(
+            let (role, scope) = workflow::permissions(
                 view,
                 operation.requester.as_ref().filter(|_| !record.is_cleanup),
                 wall_ms(),
@@ -83,8 +83,8 @@ impl<'a> Item<'a> {
             let backend = member
                 .backend
                 .clone()
-                .seen_by(scope)
-                .requested_by(operation.requester.clone());
+                .with_scope(scope)
+                .with_requester(operation.requester.clone());
             Ok(Self {
                 member,
                 backend,
@@ -99,7 +99,7 @@ impl<'a> Item<'a> {
         let id = self.record.id;
         match &self.record.action {
             WorkAction::Lifecycle { vm, kind, timeout_s } => {
-                self.order(id, Order::new(vm.to_string(), *kind, false, *timeout_s))
+                self.run_action(id, VmActionRequest::new(vm.to_string(), *kind, false, *timeout_s))
                     .await
             }
             WorkAction::Migrate { vm, to, is_cold } => self.migrate(id, *vm, *to, *is_cold).await,
@@ -114,7 +114,7 @@ impl<'a> Item<'a> {
                 Ok("pulled".to_owned())
             }
             WorkAction::CopyDisk { vm, generation, disk } => {
-                let image = ImageName::of_copy(id);
+                let image = ImageName::temporary(id);
                 let request = api::CreateImageRequest {
                     name: image.to_string(),
                     vm: vm.to_string(),
@@ -122,17 +122,17 @@ impl<'a> Item<'a> {
                     replace: false,
                     generation: *generation,
                 };
-                self.ensure_image(&image, images::create::anywhere(self.member, &self.backend, request))
+                self.ensure_image(&image, images::create::dispatch(self.member, &self.backend, request))
                     .await?;
                 Ok(format!("copied disk {disk}"))
             }
-            WorkAction::CreateVm { vm, request } => self.create(*vm, |_| pull_first::stored_request(request)).await,
+            WorkAction::CreateVm { vm, request } => self.create_vm(*vm, |_| auto_pull::stored_request(request)).await,
             WorkAction::CloneVm {
                 vm,
                 source,
                 powered_off,
             } => {
-                self.create(*vm, |view| self.clone_request(view, *source, *powered_off))
+                self.create_vm(*vm, |view| self.clone_request(view, *source, *powered_off))
                     .await
             }
             WorkAction::Await { operation } => self.await_child(*operation).await,
@@ -169,9 +169,9 @@ impl<'a> Item<'a> {
     fn guard(&self, view: &ClusterView) -> Result<Transaction, ApiError> {
         if self.record.is_cleanup {
             let stored = self.running.stored(view)?;
-            return Ok(Transaction::new().expect(Key::of_operation(&stored.value), stored.revision));
+            return Ok(Transaction::new().expect(Key::for_operation(&stored.value), stored.revision));
         }
-        workflow::rights(view, self.backend.requester.as_ref(), wall_ms())?;
+        workflow::permissions(view, self.backend.requester.as_ref(), wall_ms())?;
         Ok(operations::guard(view, self.running.id, self.backend.host, wall_ms())?)
     }
 
@@ -188,17 +188,17 @@ impl<'a> Item<'a> {
     pub async fn begin_child(
         &self,
         id: OperationId,
-        mut decide: impl FnMut(&ClusterView, &Heard) -> Result<Transaction, ApiError> + Send,
+        mut decide: impl FnMut(&ClusterView, &HeartbeatAges) -> Result<Transaction, ApiError> + Send,
     ) -> Result<(), ApiError> {
         let store = self.backend.with_failpoint(failpoint::ENGINE);
-        let begun = store.change(|view, heard| {
+        let begun = store.change(|view, heartbeat_ages| {
             if view.operations.contains_key(&id) {
                 return Ok((None, ()));
             }
             let guard = self.guard(view)?;
             Ok((
                 Some(
-                    decide(view, heard)?
+                    decide(view, heartbeat_ages)?
                         .and(guard)
                         .requested_by(self.backend.requester.as_ref()),
                 ),
@@ -234,7 +234,7 @@ impl<'a> Item<'a> {
     pub async fn await_child(&self, id: OperationId) -> Result<String, ApiError> {
         if self.interruptible(self.follow(id)).await.is_err() {
             let cancellation = |view: &ClusterView| {
-                let child = view.operations.get(&id).filter(|child| !child.value.is_ended())?;
+                let child = view.operations.get(&id).filter(|child| !child.value.is_finished())?;
                 // If another host has taken the workflow over, it still needs the child.
                 self.running.stored(view).ok().and(self.guard(view).err())?;
                 cancel::cancel(child, view.vms.get(&child.value.vm()?), wall_ms()).ok()
@@ -244,8 +244,8 @@ impl<'a> Item<'a> {
         self.follow(id).await
     }
 
-    pub async fn order(&self, id: OperationId, order: Order) -> Result<String, ApiError> {
-        let begun = self.begin_child(id, |view, heard| {
+    pub async fn run_action(&self, id: OperationId, order: VmActionRequest) -> Result<String, ApiError> {
+        let begun = self.begin_child(id, |view, heartbeat_ages| {
             if self.record.is_cleanup
                 && workflow::is_stopped_by_others(
                     view,
@@ -253,12 +253,12 @@ impl<'a> Item<'a> {
                     self.backend.find_vm(view, &order.vm)?,
                 )
             {
-                return Err(failed(
+                return Err(precondition_error(
                     "OVERRULED",
                     "the VM was stopped by another request and will not be started",
                 ));
             }
-            act::decide(&self.backend, view, heard, &order, id)
+            action::decide(&self.backend, view, heartbeat_ages, &order, id)
         });
         begun.await?;
         self.await_child(id).await
@@ -271,12 +271,12 @@ impl<'a> Item<'a> {
         to: Option<HostId>,
         is_cold: bool,
     ) -> Result<String, ApiError> {
-        self.order(
+        self.run_action(
             id,
-            Order {
+            VmActionRequest {
                 destination: to.map(|host| host.to_string()),
                 is_cold,
-                ..Order::new(vm.to_string(), OperationKind::Migrate, false, 0)
+                ..VmActionRequest::new(vm.to_string(), OperationKind::Migrate, false, 0)
             },
         )
         .await
@@ -301,12 +301,12 @@ impl<'a> Item<'a> {
         self.interruptible(ready).await
     }
 
-    async fn create(
+    async fn create_vm(
         &self,
         vm: VmId,
         request: impl Fn(&ClusterView) -> Result<api::CreateVmRequest, ApiError> + Sync,
     ) -> Result<String, ApiError> {
-        let mut creation = Creation::new(&self.backend, self.role, vm, self.record.id);
+        let mut creation = VmCreation::new(&self.backend, self.role, vm, self.record.id);
         self.begin_child(self.record.id, |view, _| creation.decide(view, &request(view)?))
             .await?;
         Ok("created".to_owned())
@@ -324,16 +324,16 @@ impl<'a> Item<'a> {
                 .items
                 .iter()
                 .find(|item| matches!(&item.action, WorkAction::CopyDisk { disk, .. } if disk == name))?;
-            Some(&view.images.get(&ImageName::of_copy(copy.id))?.value)
+            Some(&view.images.get(&ImageName::temporary(copy.id))?.value)
         };
         Ok(api::CreateVmRequest {
             powered_off,
-            ..clone::request_for(view, source, &self.record.subject, copy_of)?
+            ..clone::create_request(view, source, &self.record.subject, copy_of)?
         })
     }
 
     /// Repeats a check of something that the store does not show, and reports what it waits for.
-    pub async fn poll<T, F: Future<Output = Polled<T>> + Send>(
+    pub async fn poll<T, F: Future<Output = PollResult<T>> + Send>(
         &self,
         timeout: Duration,
         check: impl Fn() -> F,
@@ -341,19 +341,19 @@ impl<'a> Item<'a> {
         let deadline = Instant::now() + timeout;
         let mut reported = String::new();
         loop {
-            let obstacle = match task::boxed(check()).await? {
+            let blocker = match task::boxed(check()).await? {
                 Ok(found) => return Ok(found),
-                Err(obstacle) => obstacle,
+                Err(blocker) => blocker,
             };
             if Instant::now() >= deadline {
-                return Err(failed(
+                return Err(precondition_error(
                     "NOT_READY",
-                    format!("timed out after {} s: {obstacle}", timeout.as_secs()),
+                    format!("timed out after {} s: {blocker}", timeout.as_secs()),
                 ));
             }
-            if obstacle != reported {
-                self.report(&obstacle);
-                reported = obstacle;
+            if blocker != reported {
+                self.report(&blocker);
+                reported = blocker;
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -13,21 +13,21 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use plasmavmc_core::operations::workflow::Next;
-use plasmavmc_core::operations::{Outcome, interrupted, workflow};
-use plasmavmc_store::Running;
+use plasmavmc_core::operations::workflow::WorkflowDecision;
+use plasmavmc_core::operations::{OperationResult, interrupted, workflow};
+use plasmavmc_store::RunningOperation;
 use plasmavmc_store::clock::wall_ms;
 
 use crate::Member;
 
-pub async fn run(member: Arc<Member>, running: Running) {
+pub async fn run(member: Arc<Member>, running: RunningOperation) {
     // Each item handles a cancellation itself, and cleanups follow it.
-    running.finish_anyway();
+    running.make_irrevocable();
     // The record of the operation has the outcome.
     let _ = running.run(drive(&member, &running)).await;
 }
 
-async fn drive(member: &Member, running: &Running) -> Outcome {
+async fn drive(member: &Member, running: &RunningOperation) -> OperationResult {
     let mut begun = BTreeSet::new();
     let mut active = FuturesUnordered::new();
     loop {
@@ -37,8 +37,8 @@ async fn drive(member: &Member, running: &Running) -> Outcome {
                 .map(|stored| workflow::next(&stored.value, wall_ms()))
         });
         match next? {
-            Next::End(outcome) => return outcome,
-            Next::Run(items) => {
+            WorkflowDecision::End(outcome) => return outcome,
+            WorkflowDecision::Run(items) => {
                 let new = items.into_iter().filter(|item| begun.insert(item.id));
                 active.extend(new.map(|item| item::run(member, running, item.id, item.is_cleanup)));
             }

@@ -5,17 +5,17 @@ use std::io::{BufRead, Read};
 use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::{CreateLoginLinkRequest, WhoAmIRequest, WhoAmIResponse};
 
-use crate::client::{ANSWER_WITHIN, Access, Client, parse_server};
+use crate::client::{Client, RESPONSE_TIMEOUT, ServerAccess, parse_server};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::logins;
-use crate::show::{limits_text, role_word};
+use crate::show::{limits_text, role_name};
 
 /// More than any invitation needs.
 const MAX_BYTES: u64 = 64 * 1024;
 
 /// Reads an invitation from the command line, or for `-` a line of standard input.
-pub fn invitation_of(argument: &str) -> Result<Invitation, Failure> {
+pub fn read_invitation(argument: &str) -> Result<Invitation, Failure> {
     let mut text = argument.to_owned();
     if argument == "-" {
         text.clear();
@@ -27,17 +27,17 @@ pub fn invitation_of(argument: &str) -> Result<Invitation, Failure> {
 
 /// Logs in, if the cluster knows the user.
 pub async fn login(context: &Context, invitation: &str) -> Result<(), Failure> {
-    let login = invitation_of(invitation)?;
-    let access = Access::of_login(&login)?;
+    let login = read_invitation(invitation)?;
+    let access = ServerAccess::from_login(&login)?;
     let server = |address: &str| parse_server(address).map(|server| server.with_access(Some(access.clone())));
     let servers = login.servers.iter().map(|address| server(address.as_str()));
     let servers: Vec<_> = servers.collect::<Result<_, _>>().map_err(Failure::Usage)?;
-    let client = Client::new(servers, context.timeout.unwrap_or(ANSWER_WITHIN));
-    let me = client.ask("log in", WhoAmIRequest {}).await?;
-    let mut kept = logins::load()?;
-    kept.retain(|old| old.authority != login.authority);
-    kept.push(login);
-    logins::save(&kept)?;
+    let client = Client::new(servers, context.timeout.unwrap_or(RESPONSE_TIMEOUT));
+    let me = client.call("log in", WhoAmIRequest {}).await?;
+    let mut saved = logins::load()?;
+    saved.retain(|old| old.authority != login.authority);
+    saved.push(login);
+    logins::save(&saved)?;
     show(context, &me)
 }
 
@@ -45,12 +45,12 @@ pub async fn login(context: &Context, invitation: &str) -> Result<(), Failure> {
 pub async fn web(context: &Context) -> Result<(), Failure> {
     let link = context
         .client
-        .ask("create a login link", CreateLoginLinkRequest {})
+        .call("create a login link", CreateLoginLinkRequest {})
         .await?;
     context
         .screen
-        .one(&link, || link.urls.first().cloned().unwrap_or_default())?;
-    context.screen.note(
+        .print_one(&link, || link.urls.first().cloned().unwrap_or_default())?;
+    context.screen.print_note(
         "This link works once and expires in 15 minutes. Your browser will show a warning because \
          the certificate is issued by the cluster's own CA.",
     );
@@ -59,19 +59,19 @@ pub async fn web(context: &Context) -> Result<(), Failure> {
 
 /// Forgets the current login.
 pub fn logout(context: &Context) -> Result<(), Failure> {
-    let mut kept = logins::load()?;
-    let Some(login) = kept.pop() else {
-        context.screen.note("you are not logged in");
+    let mut saved = logins::load()?;
+    let Some(login) = saved.pop() else {
+        context.screen.print_note("you are not logged in");
         return Ok(());
     };
-    logins::save(&kept)?;
-    context.screen.note(&format!(
+    logins::save(&saved)?;
+    context.screen.print_note(&format!(
         "logged out. The invitation stays valid while the user exists; an admin can revoke it \
          with: plasmavmc user remove {}",
         login.id
     ));
-    if let Some(server) = kept.last().and_then(|login| login.servers.first()) {
-        context.screen.note(&format!(
+    if let Some(server) = saved.last().and_then(|login| login.servers.first()) {
+        context.screen.print_note(&format!(
             "now using the cluster of {server}, where you are also logged in"
         ));
     }
@@ -79,19 +79,19 @@ pub fn logout(context: &Context) -> Result<(), Failure> {
 }
 
 pub async fn whoami(context: &Context) -> Result<(), Failure> {
-    let me = context.client.ask("get the current user", WhoAmIRequest {}).await?;
+    let me = context.client.call("get the current user", WhoAmIRequest {}).await?;
     show(context, &me)
 }
 
 fn show(context: &Context, me: &WhoAmIResponse) -> Result<(), Failure> {
-    context.screen.one(me, || match context.screen.quiet {
+    context.screen.print_one(me, || match context.screen.quiet {
         true => me.name.clone(),
         false => match &me.only {
-            None => format!("{} ({})", me.name, role_word(me.role())),
+            None => format!("{} ({})", me.name, role_name(me.role())),
             only => format!(
                 "{} ({}; VMs: {})",
                 me.name,
-                role_word(me.role()),
+                role_name(me.role()),
                 limits_text(only.as_ref())
             ),
         },

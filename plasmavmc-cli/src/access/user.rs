@@ -31,11 +31,11 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             add(context, request).await
         }
         UserCommand::List => {
-            let users = context.client.ask("list users", ListUsersRequest {}).await?.users;
+            let users = context.client.call("list users", ListUsersRequest {}).await?.users;
             let screen = &context.screen;
-            screen.list(&users, || users_table(&users, screen.colours))?;
+            screen.print_list(&users, || users_table(&users, screen.colours))?;
             if users.is_empty() {
-                screen.note("no users; root on a cluster host does not need to log in");
+                screen.print_note("no users; root on a cluster host does not need to log in");
             }
             Ok(())
         }
@@ -47,21 +47,21 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             };
             context
                 .client
-                .ask(&format!("set the password of {name}"), request)
+                .call(&format!("set the password of {name}"), request)
                 .await?;
             let now = if none {
                 "no longer has a password"
             } else {
                 "can now log in to the web UI with this password"
             };
-            context.screen.note(&format!("{name} {now}"));
+            context.screen.print_note(&format!("{name} {now}"));
             Ok(())
         }
         UserCommand::Remove { name } => {
             let doing = format!("remove user {name}");
             let request = DeleteUserRequest { name: name.clone() };
-            context.client.ask(&doing, request).await?;
-            context.screen.note(&format!("removed user {name}"));
+            context.client.call(&doing, request).await?;
+            context.screen.print_note(&format!("removed user {name}"));
             Ok(())
         }
     }
@@ -80,11 +80,11 @@ fn limits((key, value): (String, String), quota: QuotaArgs) -> Limits {
 
 async fn add(context: &Context, request: CreateUserRequest) -> Result<(), Failure> {
     let name = request.name.clone();
-    let made = context.client.ask(&format!("add user {name}"), request).await?;
+    let made = context.client.call(&format!("add user {name}"), request).await?;
     if context.screen.quiet {
         return print(&made.invitation);
     }
-    context.screen.one(&made, || {
+    context.screen.print_one(&made, || {
         format!(
             "{name} can now log in from any computer that can reach the cluster:\n\n  \
              plasmavmc login {}\n\n\

@@ -11,18 +11,18 @@ use crate::loopback::is_loopback;
 
 /// What matters of a Compose file.
 #[derive(Debug, Default, PartialEq)]
-pub struct Compose {
+pub struct ComposeFile {
     /// Empty if the file has none.
     pub name: String,
-    pub ports: Vec<Port>,
-    pub needs: Vec<Need>,
+    pub ports: Vec<PublishedPort>,
+    pub paths: Vec<ReferencedPath>,
     /// What somebody should know before the containers run.
     pub notes: Vec<String>,
 }
 
 /// Ports of the VM that lead to a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Port {
+pub struct PublishedPort {
     pub service: String,
     pub first: u16,
     pub last: u16,
@@ -31,7 +31,7 @@ pub struct Port {
 
 /// A path on the machine where Docker runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Need {
+pub enum ReferencedPath {
     File(String),
     /// A file that may be missing.
     Optional(String),
@@ -39,7 +39,7 @@ pub enum Need {
     Mount(String),
 }
 
-impl Port {
+impl PublishedPort {
     /// As it follows an address.
     pub fn text(&self) -> String {
         let range = match self.first == self.last {
@@ -54,7 +54,7 @@ impl Port {
 }
 
 /// The TCP ports as ports of every host, under the same numbers.
-pub fn exposed(ports: &[Port]) -> Vec<ExposedPort> {
+pub fn exposed_ports(ports: &[PublishedPort]) -> Vec<ExposedPort> {
     let tcp = ports.iter().filter(|port| port.protocol == "tcp");
     let numbers: BTreeSet<u16> = tcp.flat_map(|port| port.first..=port.last).collect();
     let exposed = numbers.into_iter().map(u32::from);
@@ -62,21 +62,21 @@ pub fn exposed(ports: &[Port]) -> Vec<ExposedPort> {
 }
 
 /// Reads a Compose file. The error has everything that makes it impossible to run it in a VM.
-pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
+pub fn read(text: &str, variables: &Variables) -> Result<ComposeFile, String> {
     let mut file: Node = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
     file.apply_merge().map_err(|error| error.to_string())?;
-    let missing = variables.fill(&mut file);
+    let missing = variables.interpolate(&mut file);
     let services = entries(file.get("services"));
     if services.is_empty() {
         return Err("has no services, so it is not a valid Compose file".to_owned());
     }
-    let mut compose = Compose {
-        name: word(file.get("name")),
-        ..Compose::default()
+    let mut compose = ComposeFile {
+        name: scalar_text(file.get("name")),
+        ..ComposeFile::default()
     };
     let mut problems = Vec::new();
     if file.get("include").is_some() {
-        problems.push(uses_others("the file"));
+        problems.push(include_error("the file"));
     }
     for (name, service) in &services {
         if service.get("build").is_some() {
@@ -86,14 +86,16 @@ pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
             ));
         }
         if service.get("extends").is_some_and(|base| base.get("file").is_some()) {
-            problems.push(uses_others(&format!("service {name}")));
+            problems.push(include_error(&format!("service {name}")));
         }
-        compose.add(name, service);
+        compose.add_service(name, service);
     }
     for part in ["configs", "secrets"] {
-        let files = entries(file.get(part)).into_iter().map(|(_, of)| word(of.get("file")));
+        let files = entries(file.get(part))
+            .into_iter()
+            .map(|(_, of)| scalar_text(of.get("file")));
         let files = files.filter(|file| !file.is_empty());
-        compose.needs.extend(files.map(Need::File));
+        compose.paths.extend(files.map(ReferencedPath::File));
     }
     if !missing.is_empty() {
         let names: Vec<String> = missing.into_iter().collect();
@@ -108,33 +110,33 @@ pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
     }
 }
 
-fn uses_others(what: &str) -> String {
+fn include_error(what: &str) -> String {
     format!(
         "{what} uses other Compose files: merge them with 'docker compose config \
          --no-path-resolution'"
     )
 }
 
-impl Compose {
-    fn add(&mut self, name: &str, service: &Node) {
+impl ComposeFile {
+    fn add_service(&mut self, name: &str, service: &Node) {
         let items = |key: &str| list(service.get(key));
         for file in items("env_file") {
             let is_optional = file.get("required").and_then(Node::as_bool) == Some(false);
-            let path = word(file.get("path").or(Some(file)));
-            self.needs.push(match is_optional {
-                true => Need::Optional(path),
-                false => Need::File(path),
+            let path = scalar_text(file.get("path").or(Some(file)));
+            self.paths.push(match is_optional {
+                true => ReferencedPath::Optional(path),
+                false => ReferencedPath::File(path),
             });
         }
-        self.needs.extend(items("volumes").into_iter().filter_map(mount));
-        if word(service.get("network_mode")) == "host" {
+        self.paths.extend(items("volumes").into_iter().filter_map(mount));
+        if scalar_text(service.get("network_mode")) == "host" {
             self.notes.push(format!(
                 "{name} uses the network of the VM directly: its ports are unknown, so --expose \
                  does not forward them"
             ));
         } else {
             let ports = items("ports").into_iter();
-            self.ports.extend(ports.filter_map(|port| published(name, port)));
+            self.ports.extend(ports.filter_map(|port| published_port(name, port)));
         }
         if service.get("privileged").and_then(Node::as_bool) == Some(true) {
             self.notes.push(format!(
@@ -152,23 +154,25 @@ impl Compose {
 
 /// The host's part of `/dev/ttyUSB0:/dev/ttyUSB0:rwm`.
 fn device(node: &Node) -> String {
-    let text = word(node.get("source").or(Some(node)));
+    let text = scalar_text(node.get("source").or(Some(node)));
     text.split(':').next().unwrap_or_default().to_owned()
 }
 
 /// `./conf:/etc/app:ro`, or the same in several fields. Volumes that Docker manages have no path.
-fn mount(node: &Node) -> Option<Need> {
+fn mount(node: &Node) -> Option<ReferencedPath> {
     let source = match node {
         Node::String(text) => text.split_once(':')?.0.to_owned(),
-        _ if word(node.get("type")) == "bind" => word(node.get("source")),
+        _ if scalar_text(node.get("type")) == "bind" => scalar_text(node.get("source")),
         _ => return None,
     };
-    source.starts_with(['.', '/', '~']).then_some(Need::Mount(source))
+    source
+        .starts_with(['.', '/', '~'])
+        .then_some(ReferencedPath::Mount(source))
 }
 
 /// `8080:80`, `127.0.0.1:8080-8090:80-90/udp`, or the same in several fields. Ports that only the VM itself reaches do
 /// not count, nor do those that Docker chooses.
-fn published(service: &str, node: &Node) -> Option<Port> {
+fn published_port(service: &str, node: &Node) -> Option<PublishedPort> {
     let (address, range, protocol) = match node {
         Node::String(text) => {
             let (ports, protocol) = text.rsplit_once('/').unwrap_or((text.as_str(), "tcp"));
@@ -179,12 +183,16 @@ fn published(service: &str, node: &Node) -> Option<Port> {
         _ => {
             let protocol = node
                 .get("protocol")
-                .map_or_else(|| "tcp".to_owned(), |of| word(Some(of)));
-            (word(node.get("host_ip")), word(node.get("published")), protocol)
+                .map_or_else(|| "tcp".to_owned(), |of| scalar_text(Some(of)));
+            (
+                scalar_text(node.get("host_ip")),
+                scalar_text(node.get("published")),
+                protocol,
+            )
         }
     };
     let (first, last) = range.split_once('-').unwrap_or((range.as_str(), range.as_str()));
-    let port = Port {
+    let port = PublishedPort {
         service: service.to_owned(),
         first: first.parse().ok()?,
         last: last.parse().ok()?,
@@ -194,7 +202,7 @@ fn published(service: &str, node: &Node) -> Option<Port> {
 }
 
 /// Text, or a number that YAML made of it; otherwise empty.
-fn word(node: Option<&Node>) -> String {
+fn scalar_text(node: Option<&Node>) -> String {
     match node {
         Some(Node::String(text)) => text.clone(),
         Some(Node::Number(number)) => number.to_string(),
@@ -213,14 +221,14 @@ fn list(node: Option<&Node>) -> Vec<&Node> {
 
 fn entries(node: Option<&Node>) -> Vec<(String, &Node)> {
     let fields = node.and_then(Node::as_mapping).into_iter().flatten();
-    fields.map(|(name, value)| (word(Some(name)), value)).collect()
+    fields.map(|(name, value)| (scalar_text(Some(name)), value)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read_with(services: &str) -> Result<Compose, String> {
+    fn read_with(services: &str) -> Result<ComposeFile, String> {
         read(
             &format!("services:\n  web:\n    image: nginx\n{services}"),
             &Variables::read("PORT=8081"),
@@ -233,7 +241,7 @@ mod tests {
             ("\"8080:80\"", "8080"),
             ("8080:80/udp", "8080/udp"),
             ("\"${PORT}:80\"", "8081"),
-            ("\"${OTHER:-82}:80\"", "82"),
+            ("\"${REDACTED_NAME:-82}:80\"", "82"),
             ("9090-9091:8080-8081", "9090-9091"),
             ("\"0.0.0.0:53:53/udp\"", "53/udp"),
             ("\"[::]:80:80\"", "80"),
@@ -249,7 +257,7 @@ mod tests {
         ];
         for (port, expected) in table {
             let compose = read_with(&format!("    ports:\n      - {port}\n")).unwrap();
-            let ports: Vec<String> = compose.ports.iter().map(Port::text).collect();
+            let ports: Vec<String> = compose.ports.iter().map(PublishedPort::text).collect();
             assert_eq!(ports.join(" "), expected, "{port}");
         }
     }
@@ -258,18 +266,22 @@ mod tests {
     fn tcp_ports_are_exposed_once_under_their_own_numbers() {
         let compose = read_with("    ports: [\"81:80\", \"80-81:80-81\", \"53:53/udp\"]\n").unwrap();
         let pair = |port| ExposedPort { port, guest_port: port };
-        assert_eq!(exposed(&compose.ports), [pair(80), pair(81)]);
+        assert_eq!(exposed_ports(&compose.ports), [pair(80), pair(81)]);
     }
 
     #[test]
     fn what_a_service_needs_from_its_surroundings_is_found() {
-        let file = |path: &str| Need::File(path.to_owned());
-        let mount = |path: &str| Need::Mount(path.to_owned());
+        let file = |path: &str| ReferencedPath::File(path.to_owned());
+        let mount = |path: &str| ReferencedPath::Mount(path.to_owned());
         let table = [
             ("env_file: a.env", vec![file("a.env")]),
             (
                 "env_file: [a.env, {path: b.env, required: false}, {path: c.env}]",
-                vec![file("a.env"), Need::Optional("b.env".to_owned()), file("c.env")],
+                vec![
+                    file("a.env"),
+                    ReferencedPath::Optional("b.env".to_owned()),
+                    file("c.env"),
+                ],
             ),
             (
                 "volumes: [\"data:/data\", /cache, \"./a:/a:ro\", \"~/b:/b\", \"/c:/c\"]",
@@ -283,7 +295,7 @@ mod tests {
         ];
         for (part, expected) in table {
             let compose = read(&format!("services:\n  web:\n    {part}\n"), &Variables::default());
-            assert_eq!(compose.unwrap().needs, expected, "{part}");
+            assert_eq!(compose.unwrap().paths, expected, "{part}");
         }
     }
 

@@ -3,17 +3,17 @@
 use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript, Nic, nic};
 use plasmavmc_types::VmDefaults;
 
-use super::compose::{Compose, exposed};
+use super::compose::{ComposeFile, exposed_ports};
 use crate::args::AppArgs;
 use crate::environments::declared_fields;
 use crate::fields::Node;
 use crate::parse::DiskArg;
 
 /// Compose 1 of Debian 12 knows less than the current files use.
-const USUAL_IMAGE: &str = "debian-13";
+const DEFAULT_IMAGE: &str = "debian-13";
 /// More than other VMs get, for the images of its containers.
-const USUAL_DISK_MB: u64 = 20 * 1024;
-const LONGEST_NAME: usize = 63;
+const DEFAULT_DISK_MB: u64 = 20 * 1024;
+const MAX_NAME_LEN: usize = 63;
 /// The label with the name of the application.
 pub const LABEL: &str = "app";
 
@@ -21,18 +21,18 @@ pub const LABEL: &str = "app";
 /// not delete the VM.
 pub fn environment_name(app: &str) -> String {
     let name = format!("app-{app}");
-    let shortened = name.get(..LONGEST_NAME).unwrap_or(&name);
+    let shortened = name.get(..MAX_NAME_LEN).unwrap_or(&name);
     shortened.trim_end_matches('-').to_owned()
 }
 
 /// A VM for an application that has none yet.
 pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
-    let image = image.unwrap_or(USUAL_IMAGE).to_owned();
+    let image = image.unwrap_or(DEFAULT_IMAGE).to_owned();
     CreateVmRequest {
         name: name.to_owned(),
         vcpus: VmDefaults::default().vcpus,
         memory_mb: VmDefaults::default().memory_mb,
-        disks: vec![DiskArg::root(image, Some(USUAL_DISK_MB), None).named(name, 0, None)],
+        disks: vec![DiskArg::root(image, Some(DEFAULT_DISK_MB), None).into_disk(name, 0, None)],
         nics: vec![Nic {
             name: "net0".to_owned(),
             network: Some(nic::Network::Named(VmDefaults::default().network)),
@@ -45,7 +45,12 @@ pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
 }
 
 /// Changes a VM, new or not, to what the options say. `is_new` allows a smaller disk.
-pub fn change(vm: &mut CreateVmRequest, is_new: bool, args: &AppArgs, compose: &Compose) -> Result<(), String> {
+pub fn apply_options(
+    vm: &mut CreateVmRequest,
+    is_new: bool,
+    args: &AppArgs,
+    compose: &ComposeFile,
+) -> Result<(), String> {
     let name = &vm.name;
     if let Some(root) = vm.disks.first_mut() {
         let is_other = args.image.as_ref().is_some_and(|image| *image != root.image);
@@ -76,7 +81,7 @@ pub fn change(vm: &mut CreateVmRequest, is_new: bool, args: &AppArgs, compose: &
         }
     }
     if args.expose {
-        vm.exposed_ports = exposed(&compose.ports);
+        vm.exposed_ports = exposed_ports(&compose.ports);
     }
     Ok(())
 }
@@ -113,7 +118,7 @@ mod tests {
     use crate::app::variables::Variables;
     use crate::environments::tests::reading::environment as declared_in;
 
-    fn compose(text: &str) -> Compose {
+    fn compose(text: &str) -> ComposeFile {
         let text = format!("{text}services: {{web: {{image: nginx, ports: [\"8080:80\"]}}}}");
         read(&text, &Variables::default()).unwrap()
     }
@@ -121,7 +126,7 @@ mod tests {
     #[test]
     fn options_change_a_vm_and_what_they_do_not_name_stays() {
         let mut vm = new_vm("shop", None);
-        change(&mut vm, true, &args("--disk 5G --memory 4G --expose"), &compose("")).unwrap();
+        apply_options(&mut vm, true, &args("--disk 5G --memory 4G --expose"), &compose("")).unwrap();
         assert_eq!((vm.vcpus, vm.memory_mb, vm.disks[0].size_mb), (2, 4096, 5120));
         let port = ExposedPort {
             port: 8080,
@@ -130,9 +135,9 @@ mod tests {
         assert_eq!(vm.exposed_ports, [port]);
 
         let before = vm.clone();
-        change(&mut vm, false, &args(""), &compose("")).unwrap();
+        apply_options(&mut vm, false, &args(""), &compose("")).unwrap();
         assert_eq!(vm, before);
-        change(
+        apply_options(
             &mut vm,
             false,
             &args("--nic network=lan --nic user --vcpus 1"),
@@ -150,18 +155,18 @@ mod tests {
             ("--disk 10G", "", "'plasmavmc vm delete shop' deletes this VM"),
         ];
         for (options, text, says) in table {
-            let error = change(&mut new_vm("shop", None), false, &args(options), &compose(text)).unwrap_err();
+            let error = apply_options(&mut new_vm("shop", None), false, &args(options), &compose(text)).unwrap_err();
             assert!(error.contains(says), "{options}: {error}");
         }
         let mut old = new_vm("shop", Some("debian-12"));
-        let error = change(&mut old, true, &args("--image debian-12"), &compose("name: shop\n")).unwrap_err();
+        let error = apply_options(&mut old, true, &args("--image debian-12"), &compose("name: shop\n")).unwrap_err();
         assert!(error.contains("--image debian-13"), "{error}");
     }
 
     #[test]
     fn the_environment_file_declares_the_same() {
         let mut vm = new_vm("shop", None);
-        change(&mut vm, true, &args("--expose"), &compose("")).unwrap();
+        apply_options(&mut vm, true, &args("--expose"), &compose("")).unwrap();
         let script = GuestScript {
             name: "docker".to_owned(),
             run: "set -e\napt-get install docker\n".to_owned(),

@@ -3,12 +3,12 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path};
 
-use super::compose::Need;
+use super::compose::ReferencedPath;
 use crate::failure::Failure;
 use crate::vms::read_text;
 
 /// Every guest has these itself.
-const OF_SYSTEM: [&str; 18] = [
+const SYSTEM_PATHS: [&str; 18] = [
     "/dev",
     "/etc/group",
     "/etc/hosts",
@@ -31,32 +31,36 @@ const OF_SYSTEM: [&str; 18] = [
 
 /// A file for the folder of the application.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct File {
+pub struct AppFile {
     pub path: String,
     pub mode: u32,
     pub text: String,
 }
 
 /// Adds the needed files that are in this directory. Returns the folders that are empty in a new VM.
-pub fn add_needed(files: &mut Vec<File>, directory: &Path, needs: &[Need]) -> Result<Vec<String>, Failure> {
+pub fn add_referenced(
+    files: &mut Vec<AppFile>,
+    directory: &Path,
+    needs: &[ReferencedPath],
+) -> Result<Vec<String>, Failure> {
     let mut empty: Vec<String> = Vec::new();
     let mut missing = Vec::new();
     for need in needs {
-        let (Need::File(path) | Need::Optional(path) | Need::Mount(path)) = need;
-        let inner = inner(path);
+        let (ReferencedPath::File(path) | ReferencedPath::Optional(path) | ReferencedPath::Mount(path)) = need;
+        let inner = contained_path(path);
         if files.iter().any(|file| Some(&file.path) == inner.as_ref()) {
             continue;
         }
         match (inner.filter(|inner| directory.join(inner).is_file()), need) {
             (Some(inner), _) => files.push(file(directory, inner)?),
-            (None, Need::Optional(_)) => {}
-            (None, Need::Mount(_)) if is_of_system(path) => {}
-            (None, Need::Mount(_)) if !directory.join(path).is_file() => {
+            (None, ReferencedPath::Optional(_)) => {}
+            (None, ReferencedPath::Mount(_)) if is_system_path(path) => {}
+            (None, ReferencedPath::Mount(_)) if !directory.join(path).is_file() => {
                 if !empty.contains(path) {
                     empty.push(path.clone());
                 }
             }
-            (None, Need::File(_) | Need::Mount(_)) => missing.push(path.as_str()),
+            (None, ReferencedPath::File(_) | ReferencedPath::Mount(_)) => missing.push(path.as_str()),
         }
     }
     match missing.is_empty() {
@@ -68,19 +72,19 @@ pub fn add_needed(files: &mut Vec<File>, directory: &Path, needs: &[Need]) -> Re
     }
 }
 
-fn file(directory: &Path, path: String) -> Result<File, Failure> {
-    let place = directory.join(&path);
-    let metadata = std::fs::metadata(&place);
-    let metadata = metadata.map_err(|error| Failure::io(format!("read {}", place.display()), error))?;
-    Ok(File {
+fn file(directory: &Path, path: String) -> Result<AppFile, Failure> {
+    let full_path = directory.join(&path);
+    let metadata = std::fs::metadata(&full_path);
+    let metadata = metadata.map_err(|error| Failure::io(format!("read {}", full_path.display()), error))?;
+    Ok(AppFile {
         path,
         mode: metadata.permissions().mode() & 0o777,
-        text: read_text(&place)?,
+        text: read_text(&full_path)?,
     })
 }
 
 /// The path without `./`, if it stays in the directory.
-fn inner(path: &str) -> Option<String> {
+fn contained_path(path: &str) -> Option<String> {
     let parts = Path::new(path).components().filter(|part| *part != Component::CurDir);
     let names: Option<Vec<&str>> = parts
         .map(|part| match part {
@@ -91,8 +95,8 @@ fn inner(path: &str) -> Option<String> {
     Some(names?.join("/"))
 }
 
-fn is_of_system(path: &str) -> bool {
-    path == "/" || OF_SYSTEM.iter().any(|known| Path::new(path).starts_with(known))
+fn is_system_path(path: &str) -> bool {
+    path == "/" || SYSTEM_PATHS.iter().any(|known| Path::new(path).starts_with(known))
 }
 
 #[cfg(test)]
@@ -107,9 +111,9 @@ mod tests {
         for path in ["conf/nginx.conf", "db.env", ".env", "../outside.conf"] {
             std::fs::write(directory.join(path), path).unwrap();
         }
-        let file = |path: &str| Need::File(path.to_owned());
-        let optional = |path: &str| Need::Optional(path.to_owned());
-        let mount = |path: &str| Need::Mount(path.to_owned());
+        let file = |path: &str| ReferencedPath::File(path.to_owned());
+        let optional = |path: &str| ReferencedPath::Optional(path.to_owned());
+        let mount = |path: &str| ReferencedPath::Mount(path.to_owned());
         let table = [
             (mount("./conf/nginx.conf"), Ok(("conf/nginx.conf", ""))),
             (mount("./conf"), Ok(("", "./conf"))),
@@ -126,13 +130,13 @@ mod tests {
             (optional("missing.env"), Ok(("", ""))),
         ];
         for (need, expected) in table {
-            let env = File {
+            let env = AppFile {
                 path: ".env".to_owned(),
                 mode: 0o600,
                 text: String::new(),
             };
             let mut files = vec![env];
-            let empty = add_needed(&mut files, &directory, std::slice::from_ref(&need));
+            let empty = add_referenced(&mut files, &directory, std::slice::from_ref(&need));
             let added: Vec<&str> = files[1..].iter().map(|file| file.text.as_str()).collect();
             match (empty, expected) {
                 (Ok(empty), Ok(expected)) => {

@@ -12,9 +12,9 @@ mod variables;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use compose::{Compose, Port, exposed};
-use declare::{LABEL, change, environment_file, environment_name, new_vm};
-use files::{File, add_needed};
+use compose::{ComposeFile, PublishedPort, exposed_ports};
+use declare::{LABEL, apply_options, environment_file, environment_name, new_vm};
+use files::{AppFile, add_referenced};
 use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, ListImagesRequest, PullImageRequest, Vm,
 };
@@ -26,24 +26,24 @@ use crate::args::{AppArgs, AppCommand, ApplyArgs};
 use crate::context::Context;
 use crate::environments::apply_declared;
 use crate::failure::Failure;
-use crate::fields::{merge, node_of};
-use crate::show::addresses;
-use crate::vms::{choose_keys, current, note_exposed_ports, read_text};
+use crate::fields::{merge, to_node};
+use crate::show::private_addresses;
+use crate::vms::{choose_keys, fetch_vm, note_exposed_ports, read_text};
 
 /// An application, as its files describe it.
 struct App {
     name: String,
-    compose: Compose,
+    compose: ComposeFile,
     scripts: Vec<GuestScript>,
     /// Folders of containers that are empty in a new VM.
-    empty: Vec<String>,
+    empty_dirs: Vec<String>,
 }
 
 pub async fn run(context: &Context, command: AppCommand) -> Result<(), Failure> {
     let AppCommand::Create(args) = command;
     let app = App::read(&args)?;
     for note in &app.compose.notes {
-        context.screen.note(&format!("note: {note}"));
+        context.screen.print_note(&format!("note: {note}"));
     }
     match args.print {
         true => print(context, &app, &args),
@@ -56,36 +56,36 @@ impl App {
         let wrong = |problem: String| Failure::Usage(format!("{}: {problem}", args.file.display()));
         let text = read_text(&args.file)?;
         let directory = args.file.parent().unwrap_or(Path::new(""));
-        let usual = Some(directory.join(".env")).filter(|file| file.is_file());
-        let env_file = args.env_file.clone().or(usual);
+        let default_env_file = Some(directory.join(".env")).filter(|file| file.is_file());
+        let env_file = args.env_file.clone().or(default_env_file);
         let env = env_file.as_deref().map(read_text).transpose()?.unwrap_or_default();
         let compose = compose::read(&text, &Variables::read(&env)).map_err(wrong)?;
         let name = match &args.name {
             Some(name) => name.clone(),
-            None => name_of(&compose.name, &args.file).map_err(Failure::Usage)?,
+            None => app_name(&compose.name, &args.file).map_err(Failure::Usage)?,
         };
         // Both may have passwords.
-        let mut files: Vec<File> = [("compose.yaml", text), (".env", env)]
-            .map(|(path, text)| File {
+        let mut files: Vec<AppFile> = [("compose.yaml", text), (".env", env)]
+            .map(|(path, text)| AppFile {
                 path: path.to_owned(),
                 mode: 0o600,
                 text,
             })
             .into();
-        let empty = add_needed(&mut files, directory, &compose.needs)?;
-        let scripts = scripts::scripts(&name, &files, &scripts::daemon(args)).map_err(wrong)?;
+        let empty_dirs = add_referenced(&mut files, directory, &compose.paths)?;
+        let scripts = scripts::scripts(&name, &files, &scripts::daemon_config(args)).map_err(wrong)?;
         Ok(Self {
             name,
             compose,
             scripts,
-            empty,
+            empty_dirs,
         })
     }
 
-    fn note_empty(&self, context: &Context) {
-        if !self.empty.is_empty() {
-            let (folder, empty) = (scripts::folder(&self.name), self.empty.join(", "));
-            context.screen.note(&format!(
+    fn warn_empty_dirs(&self, context: &Context) {
+        if !self.empty_dirs.is_empty() {
+            let (folder, empty) = (scripts::folder(&self.name), self.empty_dirs.join(", "));
+            context.screen.print_note(&format!(
                 "note: these directories are not copied and start empty in a new VM: {empty}. \
                  Relative paths are under {folder}; copy files with 'plasmavmc guest cp'"
             ));
@@ -94,7 +94,7 @@ impl App {
 }
 
 /// The name in the Compose file, or else that of the file; if that is a usual one, the name of its directory.
-fn name_of(named: &str, file: &Path) -> Result<String, String> {
+fn app_name(named: &str, file: &Path) -> Result<String, String> {
     let whole = std::path::absolute(file).unwrap_or_default();
     let directory = whole.parent().and_then(Path::file_name).unwrap_or_default();
     let (stem, directory) = (
@@ -115,31 +115,31 @@ fn name_of(named: &str, file: &Path) -> Result<String, String> {
 }
 
 fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
-    app.note_empty(context);
+    app.warn_empty_dirs(context);
     let mut vm = new_vm(&app.name, args.image.as_deref());
-    change(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
+    apply_options(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
     let file = environment_file(&vm, &app.scripts);
-    context.screen.note(
+    context.screen.print_note(
         "note: the output includes the contents of the Compose file and .env, including any \
              passwords",
     );
     context
         .screen
-        .value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
+        .print_value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
 }
 
 async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failure> {
-    let found = existing(context, &app.name).await?;
+    let found = existing_vm(context, &app.name).await?;
     let is_new = found.is_none();
     let mut vm = found.unwrap_or_else(|| new_vm(&app.name, args.image.as_deref()));
-    change(&mut vm, is_new, args, &app.compose).map_err(Failure::Usage)?;
+    apply_options(&mut vm, is_new, args, &app.compose).map_err(Failure::Usage)?;
     let mut images: BTreeSet<String> = vm.disks.iter().map(|disk| disk.image.clone()).collect();
     if is_new {
-        app.note_empty(context);
+        app.warn_empty_dirs(context);
         choose_keys(context, vm.cloud_init.get_or_insert_default()).await?;
     } else {
         // An image stays declared as long as it exists. One that was deleted is not needed again.
-        let known = context.client.ask("list images", ListImagesRequest { stale: false });
+        let known = context.client.call("list images", ListImagesRequest { stale: false });
         let known = known.await?.images;
         images.retain(|name| known.iter().any(|image| image.name == *name));
     }
@@ -162,18 +162,18 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
         ..ApplyArgs::default()
     };
     apply_declared(context, declared, &options).await?;
-    let vm = current(context, &format!("get vm {}", app.name), &app.name).await?;
-    for line in answering(&vm, &app.compose.ports) {
-        context.screen.note(&line);
+    let vm = fetch_vm(context, &format!("get vm {}", app.name), &app.name).await?;
+    for line in endpoint_lines(&vm, &app.compose.ports) {
+        context.screen.print_note(&line);
     }
     note_exposed_ports(context, &vm).await;
     Ok(())
 }
 
 /// The VM of an earlier run, with all its settings.
-async fn existing(context: &Context, name: &str) -> Result<Option<CreateVmRequest>, Failure> {
-    let vm = match current(context, &format!("get vm {name}"), name).await {
-        Err(Failure::Answered { answer, .. }) if answer.code == Code::NotFound => return Ok(None),
+async fn existing_vm(context: &Context, name: &str) -> Result<Option<CreateVmRequest>, Failure> {
+    let vm = match fetch_vm(context, &format!("get vm {name}"), name).await {
+        Err(Failure::Rejected { answer, .. }) if answer.code == Code::NotFound => return Ok(None),
         answered => answered?,
     };
     let spec = vm.spec.unwrap_or_default();
@@ -183,14 +183,14 @@ async fn existing(context: &Context, name: &str) -> Result<Option<CreateVmReques
              name with --name"
         )));
     }
-    merge(&CreateVmRequest::default(), &node_of(&spec))
+    merge(&CreateVmRequest::default(), &to_node(&spec))
         .map(Some)
         .map_err(|error| Failure::Usage(format!("vm {name}: {error}")))
 }
 
 /// Where the services answer.
-fn answering(vm: &Vm, ports: &[Port]) -> Vec<String> {
-    let private = addresses(vm).next();
+fn endpoint_lines(vm: &Vm, ports: &[PublishedPort]) -> Vec<String> {
+    let private = private_addresses(vm).next();
     let reported = vm.guest_addresses.iter().map(String::as_str);
     let mut reported = reported.filter(|address| !address.contains(':'));
     let name = &vm.name;
@@ -205,7 +205,7 @@ fn answering(vm: &Vm, ports: &[Port]) -> Vec<String> {
         .collect();
     let open = vm.spec.iter().flat_map(|spec| &spec.exposed_ports);
     let open: Vec<u32> = open.map(|exposed| exposed.guest_port).collect();
-    let hidden = exposed(ports)
+    let hidden = exposed_ports(ports)
         .into_iter()
         .filter(|port| !open.contains(&port.guest_port));
     let options: Vec<String> = hidden

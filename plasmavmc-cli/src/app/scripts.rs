@@ -3,9 +3,9 @@
 use plasmavmc_proto::api::GuestScript;
 use serde_json::{Map, Value, json};
 
-use super::files::File;
+use super::files::AppFile;
 use crate::args::AppArgs;
-use crate::vms::quoted;
+use crate::vms::shell_quote;
 
 const INSTALL: &str = include_str!("guest/install.sh");
 const IS_INSTALLED: &str = "docker info >/dev/null 2>&1 && (docker compose version || docker-compose version)";
@@ -13,9 +13,9 @@ const WRITE: &str = include_str!("guest/write.sh");
 const START: &str = include_str!("guest/start.sh");
 /// Linux refuses longer arguments of a program, and the agent passes the script as one.
 const MAX_SCRIPT_BYTES: usize = 128 * 1024 - 1;
-const INSTALLS_WITHIN_S: u32 = 30 * 60;
+const INSTALL_TIMEOUT_S: u32 = 30 * 60;
 /// Large images take long over a slow line.
-const STARTS_WITHIN_S: u32 = 60 * 60;
+const START_TIMEOUT_S: u32 = 60 * 60;
 
 /// Where the files are in the guest.
 pub fn folder(name: &str) -> String {
@@ -23,11 +23,11 @@ pub fn folder(name: &str) -> String {
 }
 
 /// The scripts for a VM, in their order. The second one changes with every file, and so runs again.
-pub fn scripts(name: &str, files: &[File], daemon: &str) -> Result<Vec<GuestScript>, String> {
+pub fn scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestScript>, String> {
     let run = format!(
         "name={name}\ndaemon={}\n{}\n{START}",
-        quoted(daemon),
-        writing(&folder(name), files)
+        shell_quote(daemon),
+        write_files_script(&folder(name), files)
     );
     if run.len() > MAX_SCRIPT_BYTES {
         let (has, most) = (run.len() / 1024, MAX_SCRIPT_BYTES / 1024);
@@ -42,7 +42,7 @@ pub fn scripts(name: &str, files: &[File], daemon: &str) -> Result<Vec<GuestScri
         run: INSTALL.to_owned(),
         check: IS_INSTALLED.to_owned(),
         tries: 0,
-        timeout_s: INSTALLS_WITHIN_S,
+        timeout_s: INSTALL_TIMEOUT_S,
     };
     // It looks itself whether the containers run. A check would find the old ones, and so skip an update.
     let start = GuestScript {
@@ -50,21 +50,21 @@ pub fn scripts(name: &str, files: &[File], daemon: &str) -> Result<Vec<GuestScri
         run,
         check: String::new(),
         tries: 1,
-        timeout_s: STARTS_WITHIN_S,
+        timeout_s: START_TIMEOUT_S,
     };
     Ok(vec![install, start])
 }
 
-fn writing(folder: &str, files: &[File]) -> String {
-    let mut script = format!("folder={}\n{WRITE}\n", quoted(folder));
-    for File { path, mode, text } in files {
-        script.push_str(&format!("put {} {mode:o} {}\n", quoted(path), quoted(text)));
+fn write_files_script(folder: &str, files: &[AppFile]) -> String {
+    let mut script = format!("folder={}\n{WRITE}\n", shell_quote(folder));
+    for AppFile { path, mode, text } in files {
+        script.push_str(&format!("put {} {mode:o} {}\n", shell_quote(path), shell_quote(text)));
     }
     script
 }
 
 /// The settings of the Docker daemon; empty if the user chose none.
-pub fn daemon(args: &AppArgs) -> String {
+pub fn daemon_config(args: &AppArgs) -> String {
     let mut settings = Map::new();
     for (key, values) in [
         ("registry-mirrors", &args.registry_mirrors),
@@ -87,8 +87,8 @@ mod tests {
 
     use super::*;
 
-    fn file(path: &str, text: &str) -> File {
-        File {
+    fn file(path: &str, text: &str) -> AppFile {
+        AppFile {
             path: path.to_owned(),
             mode: 0o640,
             text: text.to_owned(),
@@ -125,8 +125,8 @@ mod tests {
         ];
         for text in texts {
             let files = [file(".env", text), file("it's/a $file", text)];
-            shell(&["-c", &writing(folder.path().to_str().unwrap(), &files)]);
-            for File { path, mode, text } in files {
+            shell(&["-c", &write_files_script(folder.path().to_str().unwrap(), &files)]);
+            for AppFile { path, mode, text } in files {
                 let path = folder.path().join(path);
                 assert_eq!(std::fs::read(&path).unwrap(), text.as_bytes());
                 assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode);
@@ -139,7 +139,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let changed = folder.path().join(".changed");
         let put = |path: &str, text: &str| {
-            shell(&["-c", &writing(folder.path().to_str().unwrap(), &[file(path, text)])]);
+            shell(&[
+                "-c",
+                &write_files_script(folder.path().to_str().unwrap(), &[file(path, text)]),
+            ]);
             std::fs::remove_file(&changed).is_ok()
         };
         std::fs::create_dir(folder.path().join("was-missing")).unwrap();

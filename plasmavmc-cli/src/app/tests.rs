@@ -5,7 +5,7 @@ use tonic::Status;
 use super::*;
 use crate::args::{Cli, Command, Global};
 use crate::fake::{Fake, one};
-use crate::show::Screen;
+use crate::show::Printer;
 
 fn parsed(options: &str) -> (Global, AppArgs) {
     let line = format!("plasmavmc app create {options}");
@@ -30,9 +30,9 @@ fn an_application_is_named_after_its_file_or_directory() {
         ("", "/srv/2fa!/compose.yaml", "fa"),
     ];
     for (named, file, expected) in table {
-        assert_eq!(name_of(named, Path::new(file)).as_deref(), Ok(expected), "{file}");
+        assert_eq!(app_name(named, Path::new(file)).as_deref(), Ok(expected), "{file}");
     }
-    let error = name_of("", Path::new("/srv/1/compose.yaml")).unwrap_err();
+    let error = app_name("", Path::new("/srv/1/compose.yaml")).unwrap_err();
     assert!(error.contains("\"1\" is not a valid VM name"), "{error}");
 }
 
@@ -55,7 +55,7 @@ fn the_files_of_an_application_become_its_scripts() {
     ));
     let app = App::read(&args).unwrap();
     assert_eq!(app.compose.ports[0].text(), "8080");
-    assert_eq!(app.empty, ["./b"]);
+    assert_eq!(app.empty_dirs, ["./b"]);
     let [_, start] = app.scripts.as_slice() else {
         panic!("{:?}", app.scripts);
     };
@@ -77,7 +77,7 @@ fn the_example_in_the_documentation_is_accepted() {
         (app.name.as_str(), app.compose.ports[0].text().as_str()),
         ("examples", "8080")
     );
-    assert!(app.compose.notes.is_empty() && app.empty.is_empty());
+    assert!(app.compose.notes.is_empty() && app.empty_dirs.is_empty());
 }
 
 #[test]
@@ -117,14 +117,14 @@ fn services_are_shown_with_the_address_where_they_answer() {
         (vm("", &["fd00::1", "192.168.1.7"], &[]), "192.168.1.7", ""),
     ];
     for (vm, address, hint) in table {
-        let lines = answering(&vm, &ports);
+        let lines = endpoint_lines(&vm, &ports);
         for (line, start) in lines.iter().zip(at(address)) {
             assert!(line.starts_with(&start), "{line}");
         }
         let last = lines.get(3).map_or("", String::as_str);
         assert!(last.ends_with(hint) && last.is_empty() == hint.is_empty(), "{last}");
     }
-    assert!(answering(&vm("", &[], &[]), &ports)[0].contains("vm get shop"));
+    assert!(endpoint_lines(&vm("", &[], &[]), &ports)[0].contains("vm get shop"));
 }
 
 #[tokio::test]
@@ -147,8 +147,8 @@ async fn a_vm_that_is_not_of_this_application_is_left_alone() {
     ] {
         let fake = Fake::answering(move |_, _| answer.clone()).await;
         let (global, _) = parsed(&format!("compose.yaml --server {}", fake.address));
-        let context = Context::new(&global, Screen::of(&global)).unwrap();
-        match (existing(&context, "shop").await, expected) {
+        let context = Context::new(&global, Printer::new(&global)).unwrap();
+        match (existing_vm(&context, "shop").await, expected) {
             (Ok(vm), Ok(vcpus)) => assert_eq!(vm.map(|vm| vm.vcpus), vcpus),
             (Err(error), Err(says)) => assert!(error.to_string().ends_with(says), "{error}"),
             (found, expected) => panic!("{found:?}, not {expected:?}"),

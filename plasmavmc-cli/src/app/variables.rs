@@ -24,34 +24,36 @@ impl Variables {
     }
 
     /// Replaces the variables in all texts of a tree. Returns the names of those that have no value.
-    pub fn fill(&self, node: &mut Node) -> BTreeSet<String> {
+    pub fn interpolate(&self, node: &mut Node) -> BTreeSet<String> {
         let mut missing = BTreeSet::new();
-        self.fill_in(node, &mut missing);
+        self.interpolate_node(node, &mut missing);
         missing
     }
 
-    fn fill_in(&self, node: &mut Node, missing: &mut BTreeSet<String>) {
+    fn interpolate_node(&self, node: &mut Node, missing: &mut BTreeSet<String>) {
         match node {
-            Node::String(text) => *text = self.filled(text, missing),
-            Node::Sequence(items) => items.iter_mut().for_each(|item| self.fill_in(item, missing)),
-            Node::Mapping(fields) => fields.values_mut().for_each(|value| self.fill_in(value, missing)),
-            Node::Tagged(tagged) => self.fill_in(&mut tagged.value, missing),
+            Node::String(text) => *text = self.interpolate_str(text, missing),
+            Node::Sequence(items) => items.iter_mut().for_each(|item| self.interpolate_node(item, missing)),
+            Node::Mapping(fields) => fields
+                .values_mut()
+                .for_each(|value| self.interpolate_node(value, missing)),
+            Node::Tagged(tagged) => self.interpolate_node(&mut tagged.value, missing),
             Node::Null | Node::Bool(_) | Node::Number(_) => {}
         }
     }
 
-    fn filled(&self, text: &str, missing: &mut BTreeSet<String>) -> String {
+    fn interpolate_str(&self, text: &str, missing: &mut BTreeSet<String>) -> String {
         let mut filled = String::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
             filled.push_str(before);
             let expression = match after.strip_prefix('{') {
-                Some(inner) => closing(inner).map(|end| (&inner[..end], &inner[end + 1..])),
+                Some(inner) => closing_brace(inner).map(|end| (&inner[..end], &inner[end + 1..])),
                 None => Some(after.split_at(name_bytes(after))).filter(|(name, _)| !name.is_empty()),
             };
             match expression {
                 Some((expression, after)) => {
-                    filled.push_str(&self.value_of(expression, missing));
+                    filled.push_str(&self.evaluate(expression, missing));
                     rest = after;
                 }
                 // `$$` is a dollar sign.
@@ -65,7 +67,7 @@ impl Variables {
     }
 
     /// The value of `NAME`, `NAME:-default`, `NAME:?error` or `NAME:+other`. Without the colon, an empty value counts.
-    fn value_of(&self, expression: &str, missing: &mut BTreeSet<String>) -> String {
+    fn evaluate(&self, expression: &str, missing: &mut BTreeSet<String>) -> String {
         let (name, rest) = expression.split_at(name_bytes(expression));
         let (counts_empty, rest) = match rest.strip_prefix(':') {
             Some(rest) => (false, rest),
@@ -73,10 +75,10 @@ impl Variables {
         };
         let value = self.values.get(name).filter(|value| counts_empty || !value.is_empty());
         match (rest.chars().next(), value) {
-            (Some('+'), Some(_)) => self.filled(&rest[1..], missing),
+            (Some('+'), Some(_)) => self.interpolate_str(&rest[1..], missing),
             (Some('+'), None) => String::new(),
             (_, Some(value)) => value.clone(),
-            (Some('-'), None) => self.filled(&rest[1..], missing),
+            (Some('-'), None) => self.interpolate_str(&rest[1..], missing),
             (_, None) => {
                 missing.insert(name.to_owned());
                 String::new()
@@ -104,7 +106,7 @@ fn name_bytes(text: &str) -> usize {
 }
 
 /// Where the brace ends that was opened before this text. A default may have braces, too.
-fn closing(text: &str) -> Option<usize> {
+fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 1;
     text.find(|c: char| {
         match c {
@@ -132,7 +134,7 @@ mod tests {
             ("${DIR}/$HOST.conf", "/srv/web.conf", ""),
             ("${NONE:-81}:80", "81:80", ""),
             ("${EMPTY:-81}${EMPTY-82}", "81", ""),
-            ("${NONE-${OTHER:-83}}!", "83!", ""),
+            ("${NONE-${REDACTED_NAME:-83}}!", "83!", ""),
             ("${PORT:+set}${NONE:+set}${EMPTY+set}${EMPTY:+set}", "setset", ""),
             ("costs 5$$, $${PORT}", "costs 5$, ${PORT}", ""),
             ("$ 5 $5 ${open", "$ 5 $5 ${open", ""),
@@ -140,7 +142,7 @@ mod tests {
         ];
         for (text, expected, names) in table {
             let mut node = Node::Sequence(vec![text.into()]);
-            let missing: Vec<String> = variables.fill(&mut node).into_iter().collect();
+            let missing: Vec<String> = variables.interpolate(&mut node).into_iter().collect();
             assert_eq!(node, Node::Sequence(vec![expected.into()]), "{text}");
             assert_eq!(missing.join(" "), names, "{text}");
         }

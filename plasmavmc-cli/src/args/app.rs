@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use plasmavmc_proto::api::Nic;
 use plasmavmc_types::VmName;
 
-use crate::parse::{parse_image, parse_nic, parse_size_mb, whole_number};
+use crate::parse::{integer_parser, parse_image, parse_nic, parse_size_mb};
 
 #[derive(Debug, Subcommand)]
 pub enum AppCommand {
@@ -29,7 +29,7 @@ pub struct AppArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
     /// Number of vCPUs [default: 2]
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=u32::MAX, 2))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub vcpus: Option<u32>,
     /// Memory, such as 512M or 4G [default: 2G]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_size_mb)]

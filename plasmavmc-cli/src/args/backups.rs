@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use plasmavmc_types::Keep;
+use plasmavmc_types::Retention;
 
 use super::WaitArgs;
 use crate::parse::{parse_duration, parse_label, parse_size_mb, parse_vm};
@@ -313,19 +313,19 @@ pub struct PlanArgs {
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
     /// Number of most recent backups to keep per VM
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.last)]
     pub keep_last: u32,
     /// Number of daily backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.daily)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.daily)]
     pub keep_daily: u32,
     /// Number of weekly backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.weekly)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.weekly)]
     pub keep_weekly: u32,
     /// Number of monthly backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.monthly)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.monthly)]
     pub keep_monthly: u32,
     /// Number of yearly backups to keep
-    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.yearly)]
+    #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.yearly)]
     pub keep_yearly: u32,
     /// Interval between restore tests, which boot each VM's latest backup
     #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration)]
@@ -335,7 +335,7 @@ pub struct PlanArgs {
     pub no_test: bool,
     /// Number of VMs that each host processes in parallel
     #[arg(long, value_name = "N", default_value_t = 1)]
-    pub at_once: u32,
+    pub parallel: u32,
 }
 
 /// Seconds since midnight.

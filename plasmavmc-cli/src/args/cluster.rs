@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::parse::{parse_bridge_at, parse_duration, whole_number};
+use crate::parse::{integer_parser, parse_duration, parse_host_bridge};
 
 #[derive(Debug, Subcommand)]
 pub enum HostCommand {
@@ -55,7 +55,7 @@ pub enum HostCommand {
     ///
     /// The systemd unit plasmavmc-guests runs this command at every host shutdown.
     #[command(
-        after_help = "Examples:\n  plasmavmc host prepare-shutdown h1\n  plasmavmc host prepare-shutdown h1 --vms stay --within 5min\n  plasmavmc host prepare-shutdown --this-host"
+        after_help = "Examples:\n  plasmavmc host prepare-shutdown h1\n  plasmavmc host prepare-shutdown h1 --vms stay --guest-timeout 5min\n  plasmavmc host prepare-shutdown --this-host"
     )]
     PrepareShutdown {
         /// Host name or ID
@@ -73,7 +73,7 @@ pub enum HostCommand {
         migrate_for: Duration,
         /// Timeout for guests to shut down
         #[arg(long, default_value = "90s", value_parser = parse_duration)]
-        within: Duration,
+        guest_timeout: Duration,
         /// Do not wait until the host is empty
         #[arg(long)]
         no_wait: bool,
@@ -130,7 +130,7 @@ pub enum NetworkCommand {
         #[arg(long, value_name = "BRIDGE")]
         bridge: Option<String>,
         /// Override the bridge name for one host (repeatable)
-        #[arg(long, value_name = "HOST=BRIDGE", requires = "lan", value_parser = parse_bridge_at)]
+        #[arg(long, value_name = "HOST=BRIDGE", requires = "lan", value_parser = parse_host_bridge)]
         at: Vec<(String, String)>,
         /// VLAN ID, from 1 to 4094. Uses the network card in the bridge (default: br0) or, if the
         /// bridge does not exist, the card with the default route
@@ -138,7 +138,7 @@ pub enum NetworkCommand {
             long,
             value_name = "NUMBER",
             conflicts_with_all = ["direct", "subnet", "isolated"],
-            value_parser = whole_number(1..=4094, 30)
+            value_parser = integer_parser(1..=4094, 30)
         )]
         vlan: Option<u32>,
         /// On hosts without the bridge, connect VMs directly to the network card; these VMs cannot
@@ -162,7 +162,7 @@ pub enum NetworkCommand {
         #[arg(long, value_name = "BRIDGE", required_unless_present = "at")]
         bridge: Option<String>,
         /// Override the bridge name for one host; HOST= removes the override
-        #[arg(long, value_name = "HOST=BRIDGE", value_parser = parse_bridge_at)]
+        #[arg(long, value_name = "HOST=BRIDGE", value_parser = parse_host_bridge)]
         at: Vec<(String, String)>,
     },
     /// Delete an unused network; manually created bridges are kept
@@ -213,7 +213,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         apply: bool,
         /// Enable automatic balancing with at most this many migrations per hour; 0 disables it
-        #[arg(long, value_name = "N", conflicts_with = "apply", value_parser = whole_number(0..=60, 4))]
+        #[arg(long, value_name = "N", conflicts_with = "apply", value_parser = integer_parser(0..=60, 4))]
         per_hour: Option<u32>,
     },
     /// Upgrade all hosts, one at a time, without stopping VMs
@@ -304,7 +304,7 @@ pub struct SshKeysArgs {
 pub struct TimingsArgs {
     /// Set all timings, including the store's, to this multiple of their defaults; for slow disks
     /// and low-end hardware
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=10_u32, 4), conflicts_with_all = ["heartbeat", "freeze_after", "failover_after"])]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=10_u32, 4), conflicts_with_all = ["heartbeat", "freeze_after", "failover_after"])]
     pub scale: Option<u32>,
     /// Interval between host heartbeats
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
@@ -325,7 +325,7 @@ pub struct TokenArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1h")]
     pub valid: Duration,
     /// Number of hosts that can join with the token
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = whole_number(1..=u32::MAX, 2))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = integer_parser(1..=u32::MAX, 2))]
     pub uses: u32,
 }
 

@@ -8,8 +8,8 @@ use plasmavmc_proto::api::{AgentPolicy, Dependency, Display, ExposedPort, HaPoli
 
 use super::{UntilArgs, WaitArgs};
 use crate::parse::{
-    DiskArg, parse_allowed_ports, parse_dependency, parse_disk, parse_duration, parse_exposed_port, parse_image,
-    parse_label, parse_nic, parse_ready_when, parse_restart, parse_size_mb, parse_vm, whole_number,
+    DiskArg, integer_parser, parse_allowed_ports, parse_dependency, parse_disk, parse_duration, parse_exposed_port,
+    parse_image, parse_label, parse_nic, parse_ready_when, parse_restart, parse_size_mb, parse_vm,
 };
 
 pub const EXAMPLES: &str = "\
@@ -70,7 +70,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "POOL", requires = "system")]
     pub pool: Option<String>,
     /// Number of vCPUs
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=u32::MAX, 2))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub vcpus: Option<u32>,
     /// Memory, such as 512M or 4G
     #[arg(short, long, value_name = "SIZE", value_parser = parse_size_mb)]
@@ -102,7 +102,7 @@ pub struct CreateArgs {
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Numeric VM ID [default: assigned automatically]
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=u32::MAX, 101))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 101))]
     pub vmid: Option<u32>,
     /// Do not start the VM
     #[arg(long, conflicts_with = "until")]
@@ -164,7 +164,7 @@ pub struct BoardArgs {
     #[arg(long, value_name = "MODEL")]
     pub cpu: Option<String>,
     /// Number of CPU sockets
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=u32::MAX, 2))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub sockets: Option<u32>,
     /// Boot order: names of disks, CD-ROMs and network cards
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
@@ -187,10 +187,10 @@ pub struct PolicyArgs {
     /// Number of disk replicas. With 2, every flushed write is replicated to a second host, which
     /// takes over after a host failure (default for new VMs: 2 if the cluster has enough hosts and
     /// capacity)
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=2, 2))]
-    pub copies: Option<u32>,
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=2, 2))]
+    pub replicas: Option<u32>,
     /// Priority from 0 to 255, higher first (default for new VMs: 100)
-    #[arg(long, value_name = "N", value_parser = whole_number(0..=255, 200))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(0..=255, 200))]
     pub priority: Option<u32>,
     /// Restart policy after a crash: never, or ATTEMPTS/PERIOD (default for new VMs: 3/10m)
     #[arg(long, value_name = "POLICY", value_parser = parse_restart)]
@@ -210,9 +210,9 @@ pub struct PolicyArgs {
     #[arg(long)]
     pub start_paused: bool,
     /// Enable deletion protection. Any user with permission to delete the VM can disable it with
-    /// `vm update --unprotected`
+    /// `vm update --no-deletion-protection`
     #[arg(long)]
-    pub protected: bool,
+    pub deletion_protection: bool,
     /// VM description
     #[arg(long, value_name = "TEXT")]
     pub notes: Option<String>,

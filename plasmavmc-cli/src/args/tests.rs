@@ -186,7 +186,7 @@ fn what_is_wrong_on_the_command_line_is_a_usage_error_that_says_why() {
         ("plasmavmc vm list --state up", "pending, starting"),
         ("plasmavmc vm update web --file x --set a=b", "cannot be used with"),
         (
-            "plasmavmc vm update web --protected --unprotected",
+            "plasmavmc vm update web --deletion-protection --no-deletion-protection",
             "cannot be used with",
         ),
         ("plasmavmc volume delete web-root", "expected POOL/NAME"),

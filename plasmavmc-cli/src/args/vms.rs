@@ -10,9 +10,9 @@ use super::cluster::parse_host;
 use super::spec::parse_file_of_host;
 use super::{BoardArgs, CreateArgs, PolicyArgs};
 use crate::parse::{
-    Check, DiskArg, parse_allowed_ports, parse_bandwidth_mb, parse_check, parse_disk, parse_duration,
-    parse_exposed_port, parse_image, parse_label, parse_label_change, parse_nic, parse_port, parse_size_mb, parse_vm,
-    whole_number,
+    DiskArg, RebootCheck, integer_parser, parse_allowed_ports, parse_bandwidth_mb, parse_check, parse_disk,
+    parse_duration, parse_exposed_port, parse_image, parse_label, parse_label_change, parse_nic, parse_port,
+    parse_size_mb, parse_vm,
 };
 
 #[derive(Debug, Subcommand)]
@@ -44,7 +44,7 @@ pub enum VmCommand {
     Start(StartArgs),
     /// Shut down VMs gracefully, or kill them with --force
     #[command(
-        after_help = "Examples:\n  plasmavmc vm stop web\n  plasmavmc vm stop web --within 5m\n  plasmavmc vm stop web --force\n  plasmavmc vm stop --label app=shop"
+        after_help = "Examples:\n  plasmavmc vm stop web\n  plasmavmc vm stop web --guest-timeout 5m\n  plasmavmc vm stop web --force\n  plasmavmc vm stop --label app=shop"
     )]
     Stop(StopArgs),
     /// Reboot the guest without restarting the QEMU process
@@ -155,7 +155,7 @@ pub struct CloneArgs {
     /// Name of the new VM
     pub name: String,
     /// Number of clones; if more than one, a number is appended to each name
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = whole_number(1..=100, 3))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = integer_parser(1..=100, 3))]
     pub count: u32,
     /// Do not start the clones
     #[arg(long)]
@@ -261,7 +261,7 @@ pub struct PowerArgs {
     pub wait: WaitArgs,
     /// Timeout for the operation [default: 2m for stop and reboot, 5m for start and restart]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    pub within: Option<Duration>,
+    pub guest_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -288,7 +288,7 @@ pub struct CheckArgs {
     /// Check that must pass afterwards, within 5 minutes or --timeout: port=80 or service=nginx
     /// (repeatable)
     #[arg(long = "check", value_name = "CHECK", value_parser = parse_check, conflicts_with = "no_wait")]
-    pub checks: Vec<Check>,
+    pub checks: Vec<RebootCheck>,
 }
 
 #[derive(Debug, Args)]
@@ -380,7 +380,7 @@ pub struct UpdateArgs {
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     pub sets: Vec<String>,
     /// Number of vCPUs
-    #[arg(long, value_name = "N", value_parser = whole_number(1..=u32::MAX, 2))]
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub vcpus: Option<u32>,
     /// Memory, such as 512M or 4G
     #[arg(long, value_name = "SIZE", value_parser = parse_size_mb)]
@@ -421,8 +421,8 @@ pub struct UpdateArgs {
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label_change)]
     pub labels: Vec<(String, String)>,
     /// Disable deletion protection
-    #[arg(long, conflicts_with_all = ["file", "protected"])]
-    pub unprotected: bool,
+    #[arg(long, conflicts_with_all = ["file", "deletion_protection"])]
+    pub no_deletion_protection: bool,
     /// Complete VM spec in JSON or YAML, or - for standard input
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["sets", "vcpus", "memory", "disks", "nics", "remove", "labels", "iso", "eject", "size", "cdroms", "BoardArgs", "PolicyArgs"])]
     pub file: Option<PathBuf>,

@@ -6,13 +6,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::client::Server;
 
-const WITHIN: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The text at `/metrics`, or why it could not be read.
 pub async fn fetch(server: &Server) -> Result<String, String> {
-    let answer = tokio::time::timeout(WITHIN, get(server)).await;
-    let answer = answer.map_err(|_| format!("timed out after {} s", WITHIN.as_secs()))?;
+    let answer = tokio::time::timeout(FETCH_TIMEOUT, get(server)).await;
+    let answer = answer.map_err(|_| format!("timed out after {} s", FETCH_TIMEOUT.as_secs()))?;
     body_of(&answer.map_err(|error| error.to_string())?)
 }
 
@@ -20,7 +20,7 @@ async fn get(server: &Server) -> std::io::Result<String> {
     let address = server.address();
     let access = server.access().ok_or_else(|| std::io::Error::other("not logged in"))?;
     // With HTTP/1.0 the server closes the connection after the response and does not send it in chunks.
-    let caller = access.header();
+    let caller = access.authorization_header();
     let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n{caller}Connection: close\r\n\r\n");
     let mut stream = access.connect_for_http_1(address).await?;
     stream.write_all(request.as_bytes()).await?;

@@ -16,18 +16,18 @@ use redact::redacted;
 use crate::args::{BundleArgs, EventsArgs};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Node, node_of};
-use crate::show::{clock_time, event_line, print};
+use crate::fields::{Node, to_node};
+use crate::show::{event_line, format_timestamp, print};
 use crate::{events, operations, vms};
 
 /// In a large cluster, only the VMs in the worst state are explained.
-const EXPLAINED: usize = 50;
-const OPERATIONS: u32 = 1000;
-const EVENTS_SILENCE: Duration = Duration::from_secs(1);
+const MAX_EXPLAINED_VMS: usize = 50;
+const MAX_OPERATIONS: u32 = 1000;
+const EVENTS_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let now_ms = context.screen.now_ms;
-    let stem = format!("plasmavmc-support-{}", clock_time(now_ms).replace(':', ""));
+    let stem = format!("plasmavmc-support-{}", format_timestamp(now_ms).replace(':', ""));
     let to = args.to.unwrap_or_else(|| PathBuf::from(format!("{stem}.tar")));
     let mut bundle = Bundle {
         archive: tar::Builder::new(Vec::new()),
@@ -41,7 +41,7 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let bytes = bundle.finish().map_err(failure)?;
     tokio::fs::write(&to, bytes).await.map_err(failure)?;
     if missing > 0 {
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "{missing} parts could not be collected; see missing.txt in the bundle"
         ));
     }
@@ -66,21 +66,21 @@ impl Bundle {
             servers.join(",")
         );
         self.add("version.txt", &version);
-        let status = client.ask("get the cluster status", ClusterStatusRequest {}).await;
-        self.part("status.json", status.map(|status| node_of(&status)));
+        let status = client.call("get the cluster status", ClusterStatusRequest {}).await;
+        self.add_json("status.json", status.map(|status| to_node(&status)));
         // With `stale`, a server that is cut off still returns what it knows.
-        let hosts = client.ask("list hosts", ListHostsRequest { stale: true }).await;
-        self.part(
+        let hosts = client.call("list hosts", ListHostsRequest { stale: true }).await;
+        self.add_json(
             "hosts.json",
-            hosts.map(|answer| answer.hosts.iter().map(node_of).collect()),
+            hosts.map(|answer| answer.hosts.iter().map(to_node).collect()),
         );
-        self.vms(context).await;
-        let operations = operations::all(context, "", true, OPERATIONS).await;
-        self.part(
+        self.add_vms(context).await;
+        let operations = operations::fetch_all(context, "", true, MAX_OPERATIONS).await;
+        self.add_json(
             "operations.json",
-            operations.map(|found| found.iter().map(node_of).collect()),
+            operations.map(|found| found.iter().map(to_node).collect()),
         );
-        self.events(context).await;
+        self.add_events(context).await;
         for server in client.servers() {
             let name = format!("metrics-{}.txt", server.address().replace([':', '/', '[', ']'], "_"));
             match metrics::fetch(server).await {
@@ -90,7 +90,7 @@ impl Bundle {
         }
     }
 
-    async fn vms(&mut self, context: &Context) {
+    async fn add_vms(&mut self, context: &Context) {
         let request = ListVmsRequest {
             stale: true,
             ..ListVmsRequest::default()
@@ -99,23 +99,23 @@ impl Bundle {
             Ok(vms) => vms,
             Err(failure) => return self.missing.push(format!("vms.json: {failure}")),
         };
-        self.part("vms.json", Ok(vms.iter().map(node_of).collect()));
+        self.add_json("vms.json", Ok(vms.iter().map(to_node).collect()));
         let mut worst: Vec<_> = vms.iter().collect();
         // VMs that run as they should come last.
         worst.sort_by_key(|vm| vm.power_on && vm.state() == plasmavmc_proto::api::vm::State::Running);
-        for vm in worst.into_iter().take(EXPLAINED) {
+        for vm in worst.into_iter().take(MAX_EXPLAINED_VMS) {
             let explained = context
                 .client
-                .ask("explain a VM", ExplainVmRequest { id: vm.id.clone() })
+                .call("explain a VM", ExplainVmRequest { id: vm.id.clone() })
                 .await;
-            self.part(
+            self.add_json(
                 &format!("explain/{}.json", vm.id),
-                explained.map(|explained| node_of(&explained)),
+                explained.map(|explained| to_node(&explained)),
             );
         }
     }
 
-    async fn events(&mut self, context: &Context) {
+    async fn add_events(&mut self, context: &Context) {
         let all = EventsArgs {
             follow: false,
             from: None,
@@ -123,7 +123,7 @@ impl Bundle {
             host: None,
             by: None,
         };
-        match events::past(context, &all, None, EVENTS_SILENCE).await {
+        match events::history(context, &all, None, EVENTS_IDLE_TIMEOUT).await {
             Ok(events) => {
                 let lines: String = events.iter().map(|event| format!("{}\n", event_line(event))).collect();
                 self.add("events.txt", &lines);
@@ -132,7 +132,7 @@ impl Bundle {
         }
     }
 
-    fn part(&mut self, name: &str, node: Result<Node, Failure>) {
+    fn add_json(&mut self, name: &str, node: Result<Node, Failure>) {
         match node {
             Ok(node) => {
                 let text = serde_json::to_string_pretty(&redacted(&node)).unwrap_or_default();

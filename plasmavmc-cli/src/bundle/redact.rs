@@ -43,7 +43,7 @@ mod tests {
     use plasmavmc_proto::api::{CloudInit, DirectBoot, ReadyWhen, Vm, VmSpec};
 
     use super::*;
-    use crate::fields::node_of;
+    use crate::fields::to_node;
 
     #[test]
     fn secrets_are_removed_and_the_rest_stays() {
@@ -72,7 +72,7 @@ mod tests {
             spec: Some(spec),
             ..Vm::default()
         };
-        let text = serde_json::to_string(&redacted(&node_of(&vm))).unwrap();
+        let text = serde_json::to_string(&redacted(&to_node(&vm))).unwrap();
         for secret in ["hunter2", "u:p@h", "abc", "rosebud", "tulip"] {
             assert!(!text.contains(secret), "{text}");
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use futures::TryFutureExt;
 use hyper_util::rt::TokioIo;
-use plasmavmc_identity::{Authority, IdentityError, Invitation, connects_to};
+use plasmavmc_identity::{Authority, IdentityError, Invitation, pinned_client_config};
 use plasmavmc_types::{HostId, local_socket_name};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
@@ -34,7 +34,7 @@ use crate::loopback::is_loopback;
 
 /// By default a connection is not encrypted, and does not say who calls.
 #[derive(Debug, Clone, Default)]
-pub struct Access {
+pub struct ServerAccess {
     transport: Transport,
     bearer: Bearer,
 }
@@ -59,7 +59,7 @@ impl Transport {
     async fn open(self, address: String) -> io::Result<Box<dyn Stream>> {
         Ok(match self {
             Self::Plain => Box::new(TcpStream::connect(address).await?),
-            Self::Tls(tls) => Box::new(connect_securely(&address, tls).await?),
+            Self::Tls(tls) => Box::new(connect_tls(&address, tls).await?),
             Self::Local { owner } => Box::new(connect_locally(&address, owner).await?),
         })
     }
@@ -102,33 +102,33 @@ impl Interceptor for Bearer {
 }
 
 /// Decides how to reach a server. `None`: the user is not logged in there. The last login is the current one.
-pub fn access_to(address: &str, logins: &[Invitation], authority: &Path) -> Result<Option<Access>, Failure> {
+pub fn access_to(address: &str, logins: &[Invitation], authority: &Path) -> Result<Option<ServerAccess>, Failure> {
     let has_server = |login: &&Invitation| login.servers.iter().any(|server| server.as_str() == address);
     if let Some(login) = logins.iter().rev().find(has_server) {
-        return Access::of_login(login).map(Some);
+        return ServerAccess::from_login(login).map(Some);
     }
     if address.rsplit_once(':').is_some_and(|(host, _)| is_this_machine(host)) {
         let owner = authority.metadata().ok().map(|keys| keys.uid());
-        return Ok(Some(Access {
+        return Ok(Some(ServerAccess {
             transport: Transport::Local { owner },
             bearer: Bearer::default(),
         }));
     }
-    if let Some(access) = Access::of_host(authority)? {
+    if let Some(access) = ServerAccess::from_host_keys(authority)? {
         return Ok(Some(access));
     }
     // The server may have joined after the login. Its certificate tells.
-    logins.last().map(Access::of_login).transpose()
+    logins.last().map(ServerAccess::from_login).transpose()
 }
 
 /// Also true for the other addresses of this machine: a server may listen at one of them only.
 fn is_this_machine(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    is_loopback(host) || address.is_ok_and(|address| is_own(address).unwrap_or(false))
+    is_loopback(host) || address.is_ok_and(|address| is_local_address(address).unwrap_or(false))
 }
 
 /// The kernel reaches an address of this machine from that same address. Nothing is sent.
-fn is_own(address: IpAddr) -> io::Result<bool> {
+fn is_local_address(address: IpAddr) -> io::Result<bool> {
     let any = match address {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -138,10 +138,10 @@ fn is_own(address: IpAddr) -> io::Result<bool> {
     Ok(socket.local_addr()?.ip() == address)
 }
 
-impl Access {
+impl ServerAccess {
     /// As a user, to the servers of one cluster.
-    pub fn of_login(login: &Invitation) -> Result<Self, Failure> {
-        let tls = connects_to(login.authority).map_err(cannot_encrypt)?;
+    pub fn from_login(login: &Invitation) -> Result<Self, Failure> {
+        let tls = pinned_client_config(login.authority).map_err(tls_failure)?;
         let secret = format!("Bearer {}.{}", login.id, login.secret.reveal());
         let secret = AsciiMetadataValue::try_from(secret);
         let mut secret = secret.map_err(|_| Failure::Usage("the invitation is malformed; copy it again".to_owned()))?;
@@ -153,18 +153,18 @@ impl Access {
     }
 
     /// As a host of the cluster. `None` if this is no host, or if the caller cannot read its keys.
-    fn of_host(directory: &Path) -> Result<Option<Self>, Failure> {
+    fn from_host_keys(directory: &Path) -> Result<Option<Self>, Failure> {
         let authority = match Authority::load(directory) {
             Ok(Some(authority)) => authority,
             Ok(None) => return Ok(None),
             Err(IdentityError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
                 return Ok(None);
             }
-            Err(error) => return Err(cannot_encrypt(error)),
+            Err(error) => return Err(tls_failure(error)),
         };
-        let tls = authority.host_tls(id_of_host(directory), &[]).map_err(cannot_encrypt)?;
+        let tls = authority.host_tls(read_host_id(directory), &[]).map_err(tls_failure)?;
         Ok(Some(Self {
-            transport: Transport::Tls(tls.connects),
+            transport: Transport::Tls(tls.client_config),
             bearer: Bearer::default(),
         }))
     }
@@ -189,18 +189,18 @@ impl Access {
     }
 
     /// The line of such a request that says who calls, or nothing.
-    pub fn header(&self) -> String {
+    pub fn authorization_header(&self) -> String {
         let secret = self.bearer.0.as_ref().and_then(|secret| secret.to_str().ok());
         secret.map_or_else(String::new, |secret| format!("Authorization: {secret}\r\n"))
     }
 }
 
-fn cannot_encrypt(error: IdentityError) -> Failure {
+fn tls_failure(error: IdentityError) -> Failure {
     Failure::io("set up TLS", io::Error::other(error))
 }
 
 /// The id of the host with these keys, by which the cluster logs who called.
-fn id_of_host(keys: &Path) -> HostId {
+fn read_host_id(keys: &Path) -> HostId {
     let read = || {
         let text = std::fs::read_to_string(keys.parent()?.join("host.json")).ok()?;
         let identity: serde_json::Value = serde_json::from_str(&text).ok()?;
@@ -210,7 +210,7 @@ fn id_of_host(keys: &Path) -> HostId {
 }
 
 /// Opens an encrypted connection to HOST:PORT.
-async fn connect_securely(address: &str, tls: Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
+async fn connect_tls(address: &str, tls: Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     // The authority decides whether it is the right server. Names and addresses may change.
@@ -239,22 +239,22 @@ mod tests {
 
     use super::*;
     use crate::client::{Client, parse_server};
-    use crate::failure::Exit;
+    use crate::failure::ExitKind;
     use crate::fake::{Fake, one};
 
     /// Calls a server the way that is decided for it.
-    async fn call(address: &str, logins: &[Invitation], authority: &Path) -> Exit {
+    async fn call(address: &str, logins: &[Invitation], authority: &Path) -> ExitKind {
         let access = access_to(address, logins, authority).unwrap();
         let server = parse_server(address).unwrap().with_access(access);
         let client = Client::new(vec![server], Duration::from_secs(10));
-        let answer = client.ask("ask who calls", WhoAmIRequest {}).await;
-        answer.map_or_else(|failure| failure.exit(), |_| Exit::Ok)
+        let answer = client.call("ask who calls", WhoAmIRequest {}).await;
+        answer.map_or_else(|failure| failure.exit(), |_| ExitKind::Ok)
     }
 
     async fn server_of(authority: &Authority) -> (Fake, String) {
         let mut fake = Fake::answering(|_, _| one(&WhoAmIResponse::default())).await;
         let tls = authority.host_tls(HostId::from_uuid(Uuid::nil()), &[]).unwrap();
-        let address = fake.secured(tls.clients).await;
+        let address = fake.secured(tls.client_port).await;
         (fake, address)
     }
 
@@ -271,7 +271,7 @@ mod tests {
         };
         for (address, exit) in servers
             .into_iter()
-            .zip([Exit::Ok, Exit::Unavailable, Exit::Unavailable])
+            .zip([ExitKind::Ok, ExitKind::Unavailable, ExitKind::Unavailable])
         {
             let called = call(address, slice::from_ref(&login), Path::new("/nowhere")).await;
             assert_eq!(called, exit, "{address}");
@@ -303,14 +303,14 @@ mod tests {
         authority.save(&keys).unwrap();
         let host = "6f1c2d3e-0000-4000-8000-00000000002a";
         std::fs::write(state.path().join("host.json"), format!("{{\"host_id\": \"{host}\"}}")).unwrap();
-        assert_eq!(id_of_host(&keys).to_string(), host);
+        assert_eq!(read_host_id(&keys).to_string(), host);
 
         let (fake, address) = server_of(&authority).await;
         // It reaches this machine, but does not count as it.
         let elsewhere = address.replace("127.0.0.1", "0.0.0.0");
-        assert_eq!(call(&elsewhere, &[], &keys).await, Exit::Ok);
-        assert_eq!(call(&elsewhere, &[], Path::new("/nowhere")).await, Exit::Denied);
-        assert_eq!(call(&fake.address, &[], Path::new("/nowhere")).await, Exit::Ok);
+        assert_eq!(call(&elsewhere, &[], &keys).await, ExitKind::Ok);
+        assert_eq!(call(&elsewhere, &[], Path::new("/nowhere")).await, ExitKind::Denied);
+        assert_eq!(call(&fake.address, &[], Path::new("/nowhere")).await, ExitKind::Ok);
         assert_eq!(fake.callers(), ["", ""]);
     }
 }

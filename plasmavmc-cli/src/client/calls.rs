@@ -66,10 +66,10 @@ use tonic::{Request, Status, Streaming};
 use super::Channel;
 
 /// A page of VMs with large specifications can exceed gRPC's default limit of 4 MiB.
-pub const LARGEST_ANSWER: usize = 64 * 1024 * 1024;
+pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// A request with one response.
-pub trait Ask: Clone {
+pub trait UnaryCall: Clone {
     type Answer: 'static;
 
     /// The id that makes a retry safe, if the call changes anything.
@@ -80,7 +80,7 @@ pub trait Ask: Clone {
 }
 
 /// A request with a stream of responses.
-pub trait Follow: Clone {
+pub trait StreamingCall: Clone {
     type Item: 'static;
 
     fn open(self, channel: Channel) -> impl Future<Output = Result<Streaming<Self::Item>, Status>>;
@@ -88,7 +88,7 @@ pub trait Follow: Clone {
 
 macro_rules! asks {
     ($($request:ident => $answer:ident, $client:ident::$call:ident $(, $id:ident)?;)*) => {$(
-        impl Ask for $request {
+        impl UnaryCall for $request {
             type Answer = $answer;
 
             fn request_id(&self) -> Option<&str> {
@@ -98,7 +98,7 @@ macro_rules! asks {
             async fn send(self, channel: Channel, within: Duration) -> Result<$answer, Status> {
                 let mut request = Request::new(self);
                 request.set_timeout(within);
-                let mut client = $client::new(channel).max_decoding_message_size(LARGEST_ANSWER);
+                let mut client = $client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
                 Ok(client.$call(request).await?.into_inner())
             }
         }
@@ -109,11 +109,11 @@ macro_rules! asks {
 
 macro_rules! follows {
     ($($request:ident => $item:ident, $client:ident::$call:ident;)*) => {$(
-        impl Follow for $request {
+        impl StreamingCall for $request {
             type Item = $item;
 
             async fn open(self, channel: Channel) -> Result<Streaming<$item>, Status> {
-                let mut client = $client::new(channel).max_decoding_message_size(LARGEST_ANSWER);
+                let mut client = $client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
                 Ok(client.$call(self).await?.into_inner())
             }
         }

@@ -17,18 +17,18 @@ use std::time::{Duration, Instant};
 use futures::future::LocalBoxFuture;
 use tonic::{Code, Status, Streaming};
 
-use crate::failure::{Answer, Failure, Tried, Why};
+use crate::failure::{ErrorResponse, FailedAttempt, Failure, FailureCause};
 
-pub use access::{Access, access_to};
-pub use calls::{Ask, Follow, LARGEST_ANSWER};
+pub use access::{ServerAccess, access_to};
+pub use calls::{MAX_RESPONSE_BYTES, StreamingCall, UnaryCall};
 pub use server::{Channel, Server, parse_server};
 
 /// How long a response may take by default.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A host that is off does not refuse a connection: it does not answer at all.
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest pause between two rounds over all servers.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The servers that one command may use.
 #[derive(Debug)]
@@ -36,16 +36,16 @@ pub struct Client {
     servers: Vec<Server>,
     /// The server that answered last; it is asked first.
     preferred: AtomicUsize,
-    answer_within: Duration,
+    response_timeout: Duration,
 }
 
 impl Client {
     /// `servers` has at least one entry: the command line guarantees it.
-    pub fn new(servers: Vec<Server>, answer_within: Duration) -> Self {
+    pub fn new(servers: Vec<Server>, response_timeout: Duration) -> Self {
         Self {
             servers,
             preferred: AtomicUsize::new(0),
-            answer_within,
+            response_timeout,
         }
     }
 
@@ -54,11 +54,11 @@ impl Client {
     }
 
     /// Returns the only server of the list. For calls that must reach one specific server.
-    pub fn only_server(&self, doing: &str) -> Result<&Server, Failure> {
+    pub fn only_server(&self, action: &str) -> Result<&Server, Failure> {
         match self.servers.as_slice() {
             [server] => Ok(server),
             servers => Err(Failure::Usage(format!(
-                "{doing} applies to one host, but {} servers are specified; select one with \
+                "{action} applies to one host, but {} servers are specified; select one with \
                  --server HOST:PORT",
                 servers.len()
             ))),
@@ -66,37 +66,39 @@ impl Client {
     }
 
     /// Sends the request to one server after the other until one answers.
-    pub async fn ask<Q: Ask>(&self, doing: &str, request: Q) -> Result<Q::Answer, Failure> {
+    pub async fn call<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
-        self.go_round(doing, request_id, |channel, limit| request.clone().send(channel, limit))
-            .await
+        self.try_servers(action, request_id, |channel, limit| {
+            request.clone().send(channel, limit)
+        })
+        .await
     }
 
     /// The same for a request that a server works on for some time, such as a look into a guest. The first server that
     /// can be reached gets all the time that is left, so that no other one begins the same work.
-    pub async fn ask_patiently<Q: Ask>(&self, doing: &str, request: Q) -> Result<Q::Answer, Failure> {
+    pub async fn call_slow<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
         let attempt = |channel, limit| boxed(request.clone().send(channel, limit));
-        self.retry(doing, request_id, Budget::AllForFirst, &attempt)
+        self.retry(action, request_id, TimeoutBudget::AllForFirst, &attempt)
             .await
             .map(unboxed)
     }
 
     /// Opens a stream on one server.
-    pub async fn follow<Q: Follow>(&self, doing: &str, request: Q) -> Result<Streaming<Q::Item>, Failure> {
-        self.go_round(doing, None, |channel, _| request.clone().open(channel))
+    pub async fn open_stream<Q: StreamingCall>(&self, action: &str, request: Q) -> Result<Streaming<Q::Item>, Failure> {
+        self.try_servers(action, None, |channel, _| request.clone().open(channel))
             .await
     }
 
     /// Makes an attempt at one server after the other, and starts another round if a server asked for a retry.
-    pub async fn go_round<T, F, A>(&self, doing: &str, request_id: Option<String>, attempt: A) -> Result<T, Failure>
+    pub async fn try_servers<T, F, A>(&self, action: &str, request_id: Option<String>, attempt: A) -> Result<T, Failure>
     where
         T: 'static,
         A: Fn(Channel, Duration) -> F,
         F: Future<Output = Result<T, Status>>,
     {
         let attempt = |channel, limit| boxed(attempt(channel, limit));
-        self.retry(doing, request_id, Budget::Shared, &attempt)
+        self.retry(action, request_id, TimeoutBudget::Shared, &attempt)
             .await
             .map(unboxed)
     }
@@ -104,23 +106,23 @@ impl Client {
     /// The only retry loop. It does not know the type of the answer, so it is compiled once and not for every call.
     async fn retry(
         &self,
-        doing: &str,
+        action: &str,
         request_id: Option<String>,
-        budget: Budget,
+        budget: TimeoutBudget,
         attempt: &Attempt<'_, '_>,
-    ) -> Result<AnyAnswer, Failure> {
-        let begun = Instant::now();
+    ) -> Result<AnyResponse, Failure> {
+        let started = Instant::now();
         loop {
             let mut tried = Vec::new();
             for nth in 0..self.servers.len() {
                 let index = (self.preferred.load(Ordering::Relaxed) + nth) % self.servers.len();
-                let left = self.answer_within.saturating_sub(begun.elapsed());
+                let left = self.response_timeout.saturating_sub(started.elapsed());
                 if left.is_zero() && nth > 0 {
                     break;
                 }
                 let share = match budget {
-                    Budget::Shared => left / u32::try_from(self.servers.len() - nth).unwrap_or(1),
-                    Budget::AllForFirst => left,
+                    TimeoutBudget::Shared => left / u32::try_from(self.servers.len() - nth).unwrap_or(1),
+                    TimeoutBudget::AllForFirst => left,
                 };
                 let server = &self.servers[index];
                 match attempt_on(server, share, attempt).await {
@@ -128,19 +130,19 @@ impl Client {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(answer);
                     }
-                    Err(Setback::Final(status)) => return Err(Failure::refused(doing, &status)),
-                    Err(Setback::Next(why)) => tried.push(Tried {
+                    Err(AttemptError::Final(status)) => return Err(Failure::refused(action, &status)),
+                    Err(AttemptError::Retryable(cause)) => tried.push(FailedAttempt {
                         server: server.to_string(),
-                        why,
+                        cause,
                     }),
                 }
             }
-            let left = self.answer_within.saturating_sub(begun.elapsed());
-            match wait_asked_for(&tried).filter(|pause| *pause < left) {
+            let left = self.response_timeout.saturating_sub(started.elapsed());
+            match retry_delay(&tried).filter(|pause| *pause < left) {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => {
-                    return Err(Failure::Nobody {
-                        doing: doing.to_owned(),
+                    return Err(Failure::NoServerAvailable {
+                        action: action.to_owned(),
                         tried,
                         request_id,
                     });
@@ -152,70 +154,76 @@ impl Client {
 
 /// How the remaining time is divided between the servers that have not been tried in this round.
 #[derive(Clone, Copy)]
-enum Budget {
+enum TimeoutBudget {
     Shared,
     AllForFirst,
 }
 
-type AnyAnswer = Box<dyn Any>;
-type Call<'call> = LocalBoxFuture<'call, Result<AnyAnswer, Status>>;
+type AnyResponse = Box<dyn Any>;
+type Call<'call> = LocalBoxFuture<'call, Result<AnyResponse, Status>>;
 type Attempt<'a, 'call> = dyn Fn(Channel, Duration) -> Call<'call> + 'a;
 
 fn boxed<'call, T: 'static>(call: impl Future<Output = Result<T, Status>> + 'call) -> Call<'call> {
-    Box::pin(async move { call.await.map(|answer| Box::new(answer) as AnyAnswer) })
+    Box::pin(async move { call.await.map(|answer| Box::new(answer) as AnyResponse) })
 }
 
-fn unboxed<T: 'static>(answer: AnyAnswer) -> T {
+fn unboxed<T: 'static>(answer: AnyResponse) -> T {
     *answer
         .downcast()
         .expect("the retry loop returns what the attempt has boxed")
 }
 
 /// Why an attempt failed.
-enum Setback {
+enum AttemptError {
     /// The answer of the cluster: another server would return the same.
     Final(Status),
-    Next(Why),
+    Retryable(FailureCause),
 }
 
-async fn attempt_on(server: &Server, limit: Duration, attempt: &Attempt<'_, '_>) -> Result<AnyAnswer, Setback> {
-    let begun = Instant::now();
-    let channel = server.channel(limit.min(CONNECT_WITHIN)).await;
-    let channel = channel.map_err(Setback::Next)?;
-    let left = limit.saturating_sub(begun.elapsed());
+async fn attempt_on(server: &Server, limit: Duration, attempt: &Attempt<'_, '_>) -> Result<AnyResponse, AttemptError> {
+    let started = Instant::now();
+    let channel = server.channel(limit.min(CONNECT_TIMEOUT)).await;
+    let channel = channel.map_err(AttemptError::Retryable)?;
+    let left = limit.saturating_sub(started.elapsed());
     let Ok(result) = tokio::time::timeout(left, attempt(channel, left)).await else {
-        server.forget().await;
-        return Err(Setback::Next(Why::Silent(left)));
+        server.disconnect().await;
+        return Err(AttemptError::Retryable(FailureCause::TimedOut(left)));
     };
     match result {
         Ok(answer) => Ok(answer),
         Err(status) => {
-            let setback = judge(status, left);
-            if matches!(setback, Setback::Next(Why::Broken(_))) {
-                server.forget().await;
+            let error = classify_status(status, left);
+            if matches!(error, AttemptError::Retryable(FailureCause::ConnectionLost(_))) {
+                server.disconnect().await;
             }
-            Err(setback)
+            Err(error)
         }
     }
 }
 
 /// Separates errors of the cluster from errors of the connection: only the latter have a local cause.
-fn judge(status: Status, limit: Duration) -> Setback {
+fn classify_status(status: Status, limit: Duration) -> AttemptError {
     let is_local = std::error::Error::source(&status).is_some();
     match status.code() {
-        _ if is_local && status.message().contains("Timeout expired") => Setback::Next(Why::Silent(limit)),
-        _ if is_local => Setback::Next(Why::Broken(causes(&status))),
+        _ if is_local && status.message().contains("Timeout expired") => {
+            AttemptError::Retryable(FailureCause::TimedOut(limit))
+        }
+        _ if is_local => AttemptError::Retryable(FailureCause::ConnectionLost(root_cause(&status))),
         // A member that is cut off from the cluster runs into its deadline, while other members answer at once.
-        Code::Unavailable | Code::DeadlineExceeded => Setback::Next(Why::Cannot(Answer::of(&status))),
-        Code::ResourceExhausted if has_no_room(&status) => Setback::Next(Why::Cannot(Answer::of(&status))),
-        _ => Setback::Final(status),
+        Code::Unavailable | Code::DeadlineExceeded => {
+            AttemptError::Retryable(FailureCause::Unavailable(ErrorResponse::from_status(&status)))
+        }
+        Code::ResourceExhausted if is_overloaded(&status) => {
+            AttemptError::Retryable(FailureCause::Unavailable(ErrorResponse::from_status(&status)))
+        }
+        _ => AttemptError::Final(status),
     }
 }
 
 /// Whether this server has too many clients, watches or requests, as opposed to a full cluster. A server that refuses a
 /// whole connection does not send one of the cluster's reasons.
-fn has_no_room(status: &Status) -> bool {
-    let reason = Answer::of(status).reason;
+fn is_overloaded(status: &Status) -> bool {
+    let reason = ErrorResponse::from_status(status).reason;
     let of_server = [
         "",
         "TOO_MANY",
@@ -227,7 +235,7 @@ fn has_no_room(status: &Status) -> bool {
 }
 
 /// The innermost cause says what happened; the outer ones only say that something failed.
-fn causes(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;
@@ -236,19 +244,22 @@ fn causes(error: &dyn std::error::Error) -> String {
 }
 
 /// Another round makes sense only if a server said when it can answer again.
-fn wait_asked_for(tried: &[Tried]) -> Option<Duration> {
-    let asked = tried.iter().filter_map(|tried| match &tried.why {
-        Why::Cannot(answer) => answer.retry_after,
+fn retry_delay(tried: &[FailedAttempt]) -> Option<Duration> {
+    let delays = tried.iter().filter_map(|tried| match &tried.cause {
+        FailureCause::Unavailable(answer) => answer.retry_after,
         _ => None,
     });
-    asked
+    delays
         .min()
-        .map(|pause| pause.clamp(Duration::from_millis(50), MAX_PAUSE))
+        .map(|pause| pause.clamp(Duration::from_millis(50), MAX_RETRY_DELAY))
 }
 
 /// Whether a stream that ended with this status can continue at another server.
-pub fn may_go_on(status: &Status) -> bool {
-    matches!(judge(status.clone(), Duration::ZERO), Setback::Next(_))
+pub fn is_retryable(status: &Status) -> bool {
+    matches!(
+        classify_status(status.clone(), Duration::ZERO),
+        AttemptError::Retryable(_)
+    )
 }
 
 #[cfg(test)]

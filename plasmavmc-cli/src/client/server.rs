@@ -7,12 +7,12 @@ use tokio::sync::Mutex;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 
-use super::access::{Access, Bearer};
-use super::causes;
-use crate::failure::Why;
+use super::access::{Bearer, ServerAccess};
+use super::root_cause;
+use crate::failure::FailureCause;
 
 /// Interval of keep-alive pings on a silent connection. They detect a host that lost its power.
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A connection whose calls say who makes them.
 pub type Channel = InterceptedService<transport::Channel, Bearer>;
@@ -24,7 +24,7 @@ pub struct Server {
     address: String,
     endpoint: Endpoint,
     /// `None`: the user is not logged in there.
-    access: Option<Access>,
+    access: Option<ServerAccess>,
     channel: Mutex<Option<Channel>>,
 }
 
@@ -33,40 +33,40 @@ impl Server {
         &self.address
     }
 
-    pub fn access(&self) -> Option<&Access> {
+    pub fn access(&self) -> Option<&ServerAccess> {
         self.access.as_ref()
     }
 
     #[must_use]
-    pub fn with_access(mut self, access: Option<Access>) -> Self {
+    pub fn with_access(mut self, access: Option<ServerAccess>) -> Self {
         self.access = access;
         self
     }
 
     /// Returns the connection and opens it if necessary. An error gives the reason, and guarantees that nothing was
     /// sent.
-    pub(super) async fn channel(&self, within: Duration) -> Result<Channel, Why> {
-        let access = self.access.as_ref().ok_or(Why::NotLoggedIn)?;
-        let mut kept = self.channel.lock().await;
-        if let Some(channel) = &*kept {
+    pub(super) async fn channel(&self, timeout: Duration) -> Result<Channel, FailureCause> {
+        let access = self.access.as_ref().ok_or(FailureCause::NotLoggedIn)?;
+        let mut cached = self.channel.lock().await;
+        if let Some(channel) = &*cached {
             return Ok(channel.clone());
         }
-        match tokio::time::timeout(within, access.connect(&self.endpoint, &self.address)).await {
+        match tokio::time::timeout(timeout, access.connect(&self.endpoint, &self.address)).await {
             Ok(Ok(channel)) => {
                 let channel = InterceptedService::new(channel, access.bearer());
-                *kept = Some(channel.clone());
+                *cached = Some(channel.clone());
                 Ok(channel)
             }
-            Ok(Err(error)) => Err(Why::NotReached(causes(&error))),
-            Err(_) => Err(Why::NotReached(format!(
+            Ok(Err(error)) => Err(FailureCause::Unreachable(root_cause(&error))),
+            Err(_) => Err(FailureCause::Unreachable(format!(
                 "connection timed out after {}",
-                humantime::format_duration(whole_ms(within))
+                humantime::format_duration(whole_ms(timeout))
             ))),
         }
     }
 
     /// Drops the connection, so that the next call opens a new one.
-    pub(super) async fn forget(&self) {
+    pub(super) async fn disconnect(&self) {
         *self.channel.lock().await = None;
     }
 }
@@ -102,13 +102,13 @@ pub fn parse_server(text: &str) -> Result<Server, String> {
     }
     let endpoint = Endpoint::from_shared(format!("http://{text}")).map_err(|_| wrong("is not a valid address"))?;
     let endpoint = endpoint
-        .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
-        .keep_alive_timeout(KEEP_ALIVE_EVERY)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
         .keep_alive_while_idle(true);
     Ok(Server {
         address: text.to_owned(),
         endpoint,
-        access: Some(Access::default()),
+        access: Some(ServerAccess::default()),
         channel: Mutex::new(None),
     })
 }

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::*;
-use crate::failure::Exit;
+use crate::failure::ExitKind;
 use crate::fake::{Fake, nobody, one};
 
 fn client_of(addresses: &[&str], within: Duration) -> Client {
@@ -18,7 +18,7 @@ fn client_of(addresses: &[&str], within: Duration) -> Client {
     )
 }
 
-const WITHIN: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn get() -> GetVmRequest {
     GetVmRequest {
@@ -52,9 +52,9 @@ async fn failing(status: Status) -> Fake {
 #[tokio::test]
 async fn a_refused_connection_moves_on_and_the_one_that_answered_is_asked_next_time() {
     let (dead, good) = (nobody().await, good().await);
-    let client = client_of(&[&dead, &good.address], WITHIN);
+    let client = client_of(&[&dead, &good.address], TIMEOUT);
     for _ in 0..2 {
-        assert_eq!(client.ask("look", get()).await.unwrap().name, "web");
+        assert_eq!(client.call("look", get()).await.unwrap().name, "web");
     }
     assert_eq!(client.preferred.load(Ordering::Relaxed), 1);
 }
@@ -62,8 +62,8 @@ async fn a_refused_connection_moves_on_and_the_one_that_answered_is_asked_next_t
 #[tokio::test]
 async fn unavailable_moves_on_with_the_same_request_id() {
     let (sick, good) = (failing(Status::unavailable("no quorum")).await, good().await);
-    let client = client_of(&[&sick.address, &good.address], WITHIN);
-    client.ask("stop", stop()).await.unwrap();
+    let client = client_of(&[&sick.address, &good.address], TIMEOUT);
+    client.call("stop", stop()).await.unwrap();
     for fake in [&sick, &good] {
         assert_eq!(fake.requests::<StopVmRequest>("StopVm"), [stop()]);
     }
@@ -75,25 +75,28 @@ async fn a_server_without_room_moves_on_and_a_cluster_without_room_is_final() {
         failing(Status::resource_exhausted("too many clients")).await,
         good().await,
     );
-    client_of(&[&crowded.address, &good.address], WITHIN)
-        .ask("stop", stop())
+    client_of(&[&crowded.address, &good.address], TIMEOUT)
+        .call("stop", stop())
         .await
         .unwrap();
     assert_eq!(good.requests::<StopVmRequest>("StopVm"), [stop()]);
     let details = ErrorDetails::with_error_info("TOO_MANY_OPERATIONS", "plasmavmc", []);
     let full = failing(Status::with_error_details(Code::ResourceExhausted, "wait", details)).await;
-    let failure = client_of(&[&full.address, &good.address], WITHIN)
-        .ask("stop", stop())
+    let failure = client_of(&[&full.address, &good.address], TIMEOUT)
+        .call("stop", stop())
         .await;
-    assert_eq!((failure.unwrap_err().exit(), good.calls().len()), (Exit::Refused, 1));
+    assert_eq!(
+        (failure.unwrap_err().exit(), good.calls().len()),
+        (ExitKind::Refused, 1)
+    );
 }
 
 #[tokio::test]
 async fn an_answer_is_final() {
     let (missing, good) = (failing(Status::not_found("there is no vm web")).await, good().await);
-    let client = client_of(&[&missing.address, &good.address], WITHIN);
-    let failure = client.ask("look", get()).await.unwrap_err();
-    assert_eq!((failure.exit(), good.calls().len()), (Exit::NotFound, 0));
+    let client = client_of(&[&missing.address, &good.address], TIMEOUT);
+    let failure = client.call("look", get()).await.unwrap_err();
+    assert_eq!((failure.exit(), good.calls().len()), (ExitKind::NotFound, 0));
 }
 
 #[tokio::test]
@@ -106,8 +109,8 @@ async fn a_server_that_breaks_off_moves_on() {
         }
     });
     let good = good().await;
-    let client = client_of(&[&address, &good.address], WITHIN);
-    assert_eq!(client.ask("stop", stop()).await.unwrap().id, Vm::default().id);
+    let client = client_of(&[&address, &good.address], TIMEOUT);
+    assert_eq!(client.call("stop", stop()).await.unwrap().id, Vm::default().id);
     breaking.abort();
 }
 
@@ -117,15 +120,11 @@ async fn a_silent_server_gets_its_share_of_the_time_only() {
     let address = silent.local_addr().unwrap().to_string();
     let good = good().await;
     let both = client_of(&[&address, &good.address], Duration::from_secs(2));
-    assert_eq!(both.ask("look", get()).await.unwrap().name, "web");
+    assert_eq!(both.call("look", get()).await.unwrap().name, "web");
     let alone = client_of(&[&address], Duration::from_millis(300));
-    let failure = alone.ask("stop", stop()).await.unwrap_err();
-    assert_eq!(failure.exit(), Exit::TimedOut);
-    assert!(
-        failure.for_people().contains("--request-id r-1"),
-        "{}",
-        failure.for_people()
-    );
+    let failure = alone.call("stop", stop()).await.unwrap_err();
+    assert_eq!(failure.exit(), ExitKind::TimedOut);
+    assert!(failure.to_text().contains("--request-id r-1"), "{}", failure.to_text());
 }
 
 #[tokio::test]
@@ -142,19 +141,19 @@ async fn a_server_that_works_on_a_request_is_not_given_up_for_another_one() {
     });
     let (slow, good) = (slow.await, good().await);
     let client = client_of(&[&slow.address, &good.address], Duration::from_secs(3));
-    client.ask_patiently("look", get()).await.unwrap();
+    client.call_slow("look", get()).await.unwrap();
     assert!(good.calls().is_empty());
 }
 
 #[tokio::test]
 async fn if_nobody_answers_everybody_who_was_asked_is_named() {
     let (dead, other) = (nobody().await, nobody().await);
-    let failure = client_of(&[&dead, &other], WITHIN)
-        .ask("look", get())
+    let failure = client_of(&[&dead, &other], TIMEOUT)
+        .call("look", get())
         .await
         .unwrap_err();
-    let text = failure.for_people();
-    assert_eq!(failure.exit(), Exit::Unavailable);
+    let text = failure.to_text();
+    assert_eq!(failure.exit(), ExitKind::Unavailable);
     assert!(
         text.contains(&dead) && text.contains(&other) && text.contains("refused"),
         "{text}"
@@ -177,8 +176,8 @@ async fn a_cluster_that_says_when_to_come_back_is_asked_again() {
         one(&Vm::default())
     })
     .await;
-    client_of(&[&electing.address], WITHIN)
-        .ask("look", get())
+    client_of(&[&electing.address], TIMEOUT)
+        .call("look", get())
         .await
         .unwrap();
     assert_eq!(count.load(Ordering::Relaxed), 3);
@@ -195,12 +194,12 @@ async fn no_quorum_anywhere_is_said_with_its_reason() {
         details,
     ))
     .await;
-    let failure = client_of(&[&sick.address], WITHIN)
-        .ask("stop", stop())
+    let failure = client_of(&[&sick.address], TIMEOUT)
+        .call("stop", stop())
         .await
         .unwrap_err();
-    let text = failure.for_people();
-    assert_eq!(failure.exit(), Exit::Unavailable);
+    let text = failure.to_text();
+    assert_eq!(failure.exit(), ExitKind::Unavailable);
     assert!(
         text.contains("there is no quorum (NO_QUORUM)") && text.contains("-> start h2"),
         "{text}"
@@ -209,9 +208,9 @@ async fn no_quorum_anywhere_is_said_with_its_reason() {
 
 #[test]
 fn what_is_about_one_host_takes_one_server() {
-    assert!(client_of(&["h1:1"], WITHIN).only_server("cluster init").is_ok());
-    let failure = client_of(&["h1:1", "h2:1"], WITHIN)
+    assert!(client_of(&["h1:1"], TIMEOUT).only_server("cluster init").is_ok());
+    let failure = client_of(&["h1:1", "h2:1"], TIMEOUT)
         .only_server("cluster init")
         .unwrap_err();
-    assert_eq!(failure.exit(), Exit::Usage);
+    assert_eq!(failure.exit(), ExitKind::Usage);
 }

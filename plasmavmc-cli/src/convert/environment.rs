@@ -12,46 +12,46 @@ pub const LAN: &str = "lan";
 pub const PRIVATE: &str = "private";
 /// VMs with an order start before those without one, which have the priority 100.
 const FIRST_PRIORITY: u64 = 200;
-const LAST_ORDER: u64 = 99;
+const MAX_START_ORDER: u64 = 99;
 
 #[derive(Debug, Default)]
-pub struct Environment {
+pub struct ConvertedEnvironment {
     pub images: Mapping,
     pub networks: Mapping,
-    pub vms: Vec<Vm>,
+    pub vms: Vec<ConvertedVm>,
     /// What is about no single VM.
     pub remarks: Vec<String>,
 }
 
 #[derive(Debug, Default)]
-pub struct Vm {
+pub struct ConvertedVm {
     pub name: String,
     /// The fields as the API names them; disks, CD-ROMs and NICs are maps by name.
     pub fields: Mapping,
     pub comments: Vec<String>,
     /// What has no counterpart here and matters for the guest.
-    pub lost: Vec<String>,
+    pub differences: Vec<String>,
     /// The names of settings that nothing here depends on.
-    pub unneeded: Vec<String>,
+    pub omitted: Vec<String>,
     /// How the content of a disk gets here, by the name of the disk.
-    pub sources: BTreeMap<String, Vec<String>>,
+    pub import_instructions: BTreeMap<String, Vec<String>>,
 }
 
-impl Environment {
+impl ConvertedEnvironment {
     /// A VM with a name that is allowed and free. Several systems may have used the same names and numbers.
-    pub fn new_vm(&self, given: &str, vmid: Option<u32>) -> Vm {
+    pub fn new_vm(&self, given: &str, vmid: Option<u32>) -> ConvertedVm {
         let is_taken = |name: &str| self.vms.iter().any(|vm| vm.name == name);
-        let mut vm = Vm {
-            name: names::free(&names::allowed(given, "vm"), is_taken),
-            ..Vm::default()
+        let mut vm = ConvertedVm {
+            name: names::unique(&names::sanitize(given, "vm"), is_taken),
+            ..ConvertedVm::default()
         };
         if vm.name != given {
-            vm.lost.push(format!("renamed from {given:?} to {}", vm.name));
+            vm.differences.push(format!("renamed from {given:?} to {}", vm.name));
         }
         let Some(vmid) = vmid else { return vm };
         let number = Node::from(vmid);
         if self.vms.iter().any(|other| other.fields.get("vmid") == Some(&number)) {
-            vm.lost
+            vm.differences
                 .push(format!("vmid {vmid} is already in use; a new one will be assigned"));
         } else {
             vm.set("vmid", number);
@@ -75,13 +75,13 @@ impl Environment {
         if let Some((name, _)) = self.networks.iter().find(|(_, network)| **network == fields) {
             return name.as_str().unwrap_or_default().to_owned();
         }
-        let wanted = match (bridge, vlan) {
+        let preferred = match (bridge, vlan) {
             (MAIN_BRIDGE, vlan) => format!("vlan{vlan}"),
-            (bridge, 0) => names::allowed(bridge, "net"),
-            (bridge, vlan) => names::allowed(&format!("{bridge}-vlan{vlan}"), "net"),
+            (bridge, 0) => names::sanitize(bridge, "net"),
+            (bridge, vlan) => names::sanitize(&format!("{bridge}-vlan{vlan}"), "net"),
         };
         let is_taken = |name: &str| [LAN, PRIVATE].contains(&name) || self.networks.contains_key(name);
-        let name = names::free(&wanted, is_taken);
+        let name = names::unique(&preferred, is_taken);
         if bridge != MAIN_BRIDGE {
             self.remarks.push(format!(
                 "network {name}: each host that runs its VMs needs the bridge {bridge}; list \
@@ -99,13 +99,13 @@ impl Environment {
             .flat_map(Mapping::values)
             .filter_map(|disk| disk.get("image"))
             .collect();
-        names::free(&names::joined(vm, disk), |name| {
+        names::unique(&names::joined(vm, disk), |name| {
             images.iter().any(|image| **image == name)
         })
     }
 
     /// The environment file.
-    pub fn text(&self) -> String {
+    pub fn to_yaml(&self) -> String {
         let mut text = String::new();
         for remark in &self.remarks {
             comment(&mut text, 0, remark);
@@ -130,8 +130,8 @@ impl Environment {
     pub fn notes(&self) -> Vec<String> {
         let mut notes = self.remarks.clone();
         for vm in &self.vms {
-            notes.extend(vm.lost.iter().map(|lost| format!("{}: {lost}", vm.name)));
-            if !vm.sources.is_empty() {
+            notes.extend(vm.differences.iter().map(|lost| format!("{}: {lost}", vm.name)));
+            if !vm.import_instructions.is_empty() {
                 notes.push(format!(
                     "{}: the disk images must be imported first; see the commands in the \
                      generated file",
@@ -143,7 +143,7 @@ impl Environment {
     }
 }
 
-impl Vm {
+impl ConvertedVm {
     pub fn set(&mut self, field: &str, value: impl Into<Node>) {
         self.fields.insert(field.into(), value.into());
     }
@@ -164,27 +164,27 @@ impl Vm {
     }
 
     /// Names a setting that has no counterpart, and what follows from this.
-    pub fn lose(&mut self, setting: &str, why: &str) {
-        self.lost.push(format!("`{setting}`: {why}"));
+    pub fn add_difference(&mut self, setting: &str, reason: &str) {
+        self.differences.push(format!("`{setting}`: {reason}"));
     }
 
     /// The place in the order in which VMs start: 1 comes first.
     pub fn set_start_order(&mut self, order: u64) {
-        self.set("priority", FIRST_PRIORITY - order.min(LAST_ORDER));
+        self.set("priority", FIRST_PRIORITY - order.min(MAX_START_ORDER));
     }
 
     fn write(&self, text: &mut String) {
         for line in &self.comments {
             comment(text, 1, line);
         }
-        if !self.lost.is_empty() {
+        if !self.differences.is_empty() {
             comment(text, 1, "Differences from the original:");
         }
-        for lost in &self.lost {
+        for lost in &self.differences {
             comment(text, 1, &format!("- {lost}"));
         }
-        if !self.unneeded.is_empty() {
-            comment(text, 1, &format!("Omitted (not needed): {}", self.unneeded.join(", ")));
+        if !self.omitted.is_empty() {
+            comment(text, 1, &format!("Omitted (not needed): {}", self.omitted.join(", ")));
         }
         indented(text, 1, &format!("{}:", scalar(&self.name)));
         for (field, value) in &self.fields {
@@ -200,7 +200,7 @@ impl Vm {
         indented(text, 2, "disks:");
         for (name, disk) in disks {
             let name = name.as_str().unwrap_or_default();
-            for line in self.sources.get(name).into_iter().flatten() {
+            for line in self.import_instructions.get(name).into_iter().flatten() {
                 comment(text, 3, line);
             }
             indented(text, 3, &entry(name, disk));

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use plasmavmc_types::{PasswordHash, SshKey, UserName, VmNumber};
 use serde_yaml_ng::value::{Tag, TaggedValue};
 
-use super::environment::{Environment, Vm, fields};
-use super::{Problem, names};
-use crate::fields::{Mapping, Node, kind};
-use crate::parse::show_size_mb;
-use crate::vms::quoted;
+use super::environment::{ConvertedEnvironment, ConvertedVm, fields};
+use super::{ConvertError, names};
+use crate::fields::{Mapping, Node, describe_value};
+use crate::parse::format_size_mb;
+use crate::vms::shell_quote;
 
 /// Parts of the names of known cloud images, and the names under which the cluster finds them by itself.
 const KNOWN_IMAGES: &[(&str, &str)] = &[
@@ -31,14 +31,14 @@ const ROOT: &str = "root";
 
 /// One VM, with the settings that are taken out of `fields` when they are read.
 #[derive(Debug, Clone)]
-struct Definition<'a> {
+struct VmDefinition<'a> {
     /// The whole file, to find the line of a mistake.
     text: &'a str,
     vmid: u32,
     fields: Mapping,
 }
 
-pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), Problem> {
+pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
     let definitions = read(environment, text)?;
     let (templates, vms): (Vec<_>, Vec<_>) = definitions
         .iter()
@@ -64,21 +64,21 @@ pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), 
         vm.comments.push(format!("VM {} of {file}.", definition.vmid));
         let mut own = definition.clone();
         own.fields.shift_remove("name");
-        own.size(&mut vm)?;
-        own.disks(environment, &mut vm, &definitions)?;
-        own.network(environment, &mut vm);
-        own.user(&mut vm);
-        own.features(&mut vm, &definitions);
-        own.order(&mut vm, &named)?;
-        own.rest(&mut vm);
+        own.convert_size(&mut vm)?;
+        own.convert_disks(environment, &mut vm, &definitions)?;
+        own.convert_network(environment, &mut vm);
+        own.convert_user(&mut vm);
+        own.convert_features(&mut vm, &definitions);
+        own.convert_start_order(&mut vm, &named)?;
+        own.report_remaining(&mut vm);
         environment.vms[index] = vm;
     }
     Ok(())
 }
 
 /// The definitions of the file, completed with its defaults.
-fn read<'a>(environment: &mut Environment, text: &'a str) -> Result<Vec<Definition<'a>>, Problem> {
-    let root: Node = serde_json::from_str(text).map_err(|error| Problem {
+fn read<'a>(environment: &mut ConvertedEnvironment, text: &'a str) -> Result<Vec<VmDefinition<'a>>, ConvertError> {
+    let root: Node = serde_json::from_str(text).map_err(|error| ConvertError {
         line: error.line(),
         problem: error.to_string(),
     })?;
@@ -95,7 +95,7 @@ fn read<'a>(environment: &mut Environment, text: &'a str) -> Result<Vec<Definiti
             }
             vms.as_sequence()
                 .cloned()
-                .ok_or_else(|| wrong(text, "vms", &vms, "a list"))?
+                .ok_or_else(|| type_error(text, "vms", &vms, "a list"))?
         }
         vm => vec![vm],
     };
@@ -103,40 +103,40 @@ fn read<'a>(environment: &mut Environment, text: &'a str) -> Result<Vec<Definiti
         let mut fields = defaults.clone();
         match vm {
             Node::Mapping(vm) => fields.extend(vm),
-            other => return Err(wrong(text, "vms", &other, "a list of VMs")),
+            other => return Err(type_error(text, "vms", &other, "a list of VMs")),
         }
         let Some(vmid) = fields.shift_remove("vmid") else {
             let problem = "cannot convert this file: a VM has no `vmid`";
-            return Err(Problem {
+            return Err(ConvertError {
                 line: 1,
                 problem: problem.to_owned(),
             });
         };
         let number = number_of(&vmid).and_then(|vmid| VmNumber::new(vmid.try_into().ok()?).ok());
         let vmid = number
-            .ok_or_else(|| wrong(text, "vmid", &vmid, "a number from 1 to 999999999"))?
+            .ok_or_else(|| type_error(text, "vmid", &vmid, "a number from 1 to 999999999"))?
             .get();
-        Ok(Definition { text, vmid, fields })
+        Ok(VmDefinition { text, vmid, fields })
     };
     vms.into_iter().map(complete).collect()
 }
 
-impl Definition<'_> {
+impl VmDefinition<'_> {
     fn take(&mut self, key: &str) -> Option<Node> {
         self.fields.shift_remove(key).filter(|value| !value.is_null())
     }
 
-    fn take_number(&mut self, key: &str) -> Result<Option<u64>, Problem> {
+    fn take_number(&mut self, key: &str) -> Result<Option<u64>, ConvertError> {
         let Some(value) = self.take(key) else { return Ok(None) };
-        let number = number_of(&value).ok_or_else(|| wrong(self.text, key, &value, "a whole number"))?;
+        let number = number_of(&value).ok_or_else(|| type_error(self.text, key, &value, "a whole number"))?;
         Ok(Some(number))
     }
 
-    fn size(&mut self, vm: &mut Vm) -> Result<(), Problem> {
+    fn convert_size(&mut self, vm: &mut ConvertedVm) -> Result<(), ConvertError> {
         vm.set("vcpus", self.take_number("cores")?.unwrap_or(1));
         vm.set(
             "memory_mb",
-            show_size_mb(self.take_number("memory_mb")?.unwrap_or(2048)),
+            format_size_mb(self.take_number("memory_mb")?.unwrap_or(2048)),
         );
         if let Some(count) = self.take_number("count")?.filter(|count| *count > 1) {
             vm.fields.shift_remove("vmid");
@@ -146,7 +146,7 @@ impl Definition<'_> {
     }
 
     /// This VM, the one that it was cloned from, and so on.
-    fn ancestry<'a>(&'a self, all: &'a [Definition<'a>]) -> Vec<&'a Definition<'a>> {
+    fn ancestry<'a>(&'a self, all: &'a [VmDefinition<'a>]) -> Vec<&'a VmDefinition<'a>> {
         let mut ancestry = vec![self];
         while let Some(parent) = ancestry.last().and_then(|child| child.parent()) {
             let found = all.iter().find(|definition| definition.vmid == parent);
@@ -163,13 +163,18 @@ impl Definition<'_> {
         number_of(self.fields.get("clone_from_vmid")?)?.try_into().ok()
     }
 
-    fn disks(&mut self, environment: &mut Environment, vm: &mut Vm, all: &[Definition<'_>]) -> Result<(), Problem> {
+    fn convert_disks(
+        &mut self,
+        environment: &mut ConvertedEnvironment,
+        vm: &mut ConvertedVm,
+        all: &[VmDefinition<'_>],
+    ) -> Result<(), ConvertError> {
         let mut root = Mapping::new();
         let oldest = self.ancestry(all).pop().map(|oldest| (oldest.parent(), oldest.image()));
         match oldest {
             Some((Some(vmid), _)) => {
                 root.insert("image".into(), format!("vm-{vmid}").into());
-                vm.sources.insert(
+                vm.import_instructions.insert(
                     ROOT.to_owned(),
                     vec![
                         format!(
@@ -185,13 +190,13 @@ impl Definition<'_> {
                 root.insert("image".into(), image(environment, vm, &file).into());
             }
             _ => vm
-                .lost
+                .differences
                 .push("the definition specifies no image, so the disk is empty".to_owned()),
         }
         // Without a size, the disk gets that of its image.
         let size_gb = self.take_number("disk_size_gb")?;
         if let Some(size_mb) = size_gb.and_then(|gb| gb.checked_mul(1024)) {
-            root.insert("size_mb".into(), show_size_mb(size_mb).into());
+            root.insert("size_mb".into(), format_size_mb(size_mb).into());
         }
         vm.add("disks", ROOT, root);
         let volumes = self.take("volumes");
@@ -209,7 +214,7 @@ impl Definition<'_> {
         image.map(str::to_owned)
     }
 
-    fn network(&mut self, environment: &mut Environment, vm: &mut Vm) {
+    fn convert_network(&mut self, environment: &mut ConvertedEnvironment, vm: &mut ConvertedVm) {
         let bridge = self.take("network_bridge");
         let bridge = bridge.as_ref().and_then(Node::as_str).unwrap_or("vmbr0");
         let network = environment.network(bridge, 0);
@@ -220,11 +225,11 @@ impl Definition<'_> {
                 "in {network}, addresses are assigned by your router; add a DHCP reservation for \
                  this address"
             );
-            vm.lose(&format!("network_config: {}", shown(&config)), &why);
+            vm.add_difference(&format!("network_config: {}", format_value(&config)), &why);
         }
     }
 
-    fn user(&mut self, vm: &mut Vm) {
+    fn convert_user(&mut self, vm: &mut ConvertedVm) {
         let mut settings = Mapping::new();
         let mut config = match self.take("user_config") {
             Some(Node::Mapping(config)) => config,
@@ -236,7 +241,7 @@ impl Definition<'_> {
                 Ok(_) => {
                     settings.insert("user".into(), user.into());
                 }
-                Err(invalid) => vm.lose(&format!("user_config.username: {user}"), &invalid.to_string()),
+                Err(invalid) => vm.add_difference(&format!("user_config.username: {user}"), &invalid.to_string()),
             }
         }
         if let Some(key) = take("ssh_public_key") {
@@ -244,7 +249,7 @@ impl Definition<'_> {
                 Ok(_) => {
                     settings.insert("ssh_keys".into(), vec![key.trim()].into());
                 }
-                Err(invalid) => vm.lose("user_config.ssh_public_key", &invalid.to_string()),
+                Err(invalid) => vm.add_difference("user_config.ssh_public_key", &invalid.to_string()),
             }
         }
         if let Some(hash) = take("password_hash") {
@@ -252,17 +257,17 @@ impl Definition<'_> {
                 Ok(_) => {
                     settings.insert("password_hash".into(), hash.into());
                 }
-                Err(invalid) => vm.lose("user_config.password_hash", &invalid.to_string()),
+                Err(invalid) => vm.add_difference("user_config.password_hash", &invalid.to_string()),
             }
         }
         for key in config.keys().filter_map(Node::as_str) {
-            vm.lose(&format!("user_config.{key}"), "not supported");
+            vm.add_difference(&format!("user_config.{key}"), "not supported");
         }
         vm.set("cloud_init", settings);
     }
 
-    fn features(&mut self, vm: &mut Vm, all: &[Definition<'_>]) {
-        let features_of = |definition: &&Definition<'_>| {
+    fn convert_features(&mut self, vm: &mut ConvertedVm, all: &[VmDefinition<'_>]) {
+        let features_of = |definition: &&VmDefinition<'_>| {
             let features = definition.fields.get("features").and_then(Node::as_sequence);
             let names = features.into_iter().flatten().filter_map(Node::as_str);
             names.map(str::to_owned).collect::<Vec<_>>()
@@ -277,13 +282,13 @@ impl Definition<'_> {
                 value: file.as_str().into(),
             };
             let script = fields([("run", Node::Tagged(Box::new(text)))]);
-            vm.add("scripts", &names::allowed(&feature, "feature"), script);
+            vm.add("scripts", &names::sanitize(&feature, "feature"), script);
             if !files.contains(&file) {
                 files.push(file);
             }
         }
         if !files.is_empty() {
-            vm.lost.push(format!(
+            vm.differences.push(format!(
                 "features were converted to scripts: save them next to this file as {}; they run \
                  in the guest as root, without access to files on the old host",
                 files.join(", ")
@@ -291,19 +296,19 @@ impl Definition<'_> {
         }
     }
 
-    fn order(&mut self, vm: &mut Vm, named: &BTreeMap<u32, String>) -> Result<(), Problem> {
+    fn convert_start_order(&mut self, vm: &mut ConvertedVm, named: &BTreeMap<u32, String>) -> Result<(), ConvertError> {
         if let Some(order) = self.take_number("boot_order")? {
             vm.set_start_order(order);
         }
         if let Some(delay) = self.take_number("boot_delay")? {
             let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
-            vm.lose(&format!("boot_delay: {delay}"), why);
+            vm.add_difference(&format!("boot_delay: {delay}"), why);
         }
         if self
             .take("start_at_boot")
             .is_some_and(|start| start == Node::Bool(false))
         {
-            vm.lose(
+            vm.add_difference(
                 "start_at_boot: false",
                 "a running VM is always restarted after its host reboots",
             );
@@ -314,8 +319,8 @@ impl Definition<'_> {
             let vmid = number_of(dependency).and_then(|vmid| u32::try_from(vmid).ok());
             match vmid.and_then(|vmid| named.get(&vmid)) {
                 Some(name) => needed.push(fields([("vm", name.as_str().into())])),
-                None => vm.lose(
-                    &format!("dependencies: {}", shown(dependency)),
+                None => vm.add_difference(
+                    &format!("dependencies: {}", format_value(dependency)),
                     "VM not found in this file",
                 ),
             }
@@ -327,30 +332,30 @@ impl Definition<'_> {
     }
 
     /// Names what nobody has read.
-    fn rest(self, vm: &mut Vm) {
+    fn report_remaining(self, vm: &mut ConvertedVm) {
         for (key, value) in &self.fields {
             let key = key.as_str().unwrap_or_default();
             if UNNEEDED.contains(&key) {
-                vm.unneeded.push(key.to_owned());
+                vm.omitted.push(key.to_owned());
             } else if key == "firewall" {
-                vm.lose(
+                vm.add_difference(
                     key,
                     "firewall rules are not converted; list the allowed inbound ports in \
                      `allowed_ports`",
                 );
             } else if key == "description" {
-                vm.comments.push(shown(value));
+                vm.comments.push(format_value(value));
             } else if key != "is_template" {
-                vm.lose(&format!("{key}: {}", shown(value)), "not supported");
+                vm.add_difference(&format!("{key}: {}", format_value(value)), "not supported");
             }
         }
     }
 }
 
 /// An empty disk, or if it is a directory of a server, only a note.
-fn add_volume(vm: &mut Vm, volume: &Node) {
+fn add_volume(vm: &mut ConvertedVm, volume: &Node) {
     let text = |key: &str| volume.get(key).and_then(Node::as_str).unwrap_or_default();
-    let (name, place) = (names::allowed(text("name"), "disk"), text("mount_point"));
+    let (name, mount_point) = (names::sanitize(text("name"), "disk"), text("mount_point"));
     let size_mb = volume
         .get("size_gb")
         .and_then(number_of)
@@ -358,16 +363,20 @@ fn add_volume(vm: &mut Vm, volume: &Node) {
     let is_free = !vm.names("disks").contains(&name);
     let why = match size_mb.filter(|_| is_free) {
         Some(size_mb) => {
-            vm.add("disks", &name, fields([("size_mb", show_size_mb(size_mb).into())]));
-            format!("the disk is empty; format it, and mount it at {place}")
+            vm.add("disks", &name, fields([("size_mb", format_size_mb(size_mb).into())]));
+            format!("the disk is empty; format it, and mount it at {mount_point}")
         }
-        None => format!("mount {}:{} in the guest, at {place}", text("server"), text("path")),
+        None => format!(
+            "mount {}:{} in the guest, at {mount_point}",
+            text("server"),
+            text("path")
+        ),
     };
-    vm.lose(&format!("volumes: {name}"), &why);
+    vm.add_difference(&format!("volumes: {name}"), &why);
 }
 
 /// The image for the file of a cloud image: one that the cluster finds by itself, or one that people have to import.
-fn image(environment: &mut Environment, vm: &mut Vm, file: &str) -> String {
+fn image(environment: &mut ConvertedEnvironment, vm: &mut ConvertedVm, file: &str) -> String {
     if let Some((_, name)) = KNOWN_IMAGES.iter().find(|(part, _)| file.contains(*part)) {
         environment.images.insert((*name).into(), Mapping::new().into());
         return (*name).to_owned();
@@ -377,13 +386,13 @@ fn image(environment: &mut Environment, vm: &mut Vm, file: &str) -> String {
         .iter()
         .find_map(|ending| stem.strip_suffix(*ending))
         .unwrap_or(stem);
-    let name = names::allowed(stem, "image");
+    let name = names::sanitize(stem, "image");
     let format = if file.ends_with(".img") { " --format qcow2" } else { "" };
-    vm.sources.insert(
+    vm.import_instructions.insert(
         ROOT.to_owned(),
         vec![
             "Import the image:".to_owned(),
-            format!("  plasmavmc image import {} --name {name}{format}", quoted(file)),
+            format!("  plasmavmc image import {} --name {name}{format}", shell_quote(file)),
         ],
     );
     name
@@ -395,23 +404,23 @@ fn number_of(value: &Node) -> Option<u64> {
 }
 
 /// A value in one line.
-fn shown(value: &Node) -> String {
+fn format_value(value: &Node) -> String {
     match value {
         Node::String(text) => text.clone(),
-        value => serde_json::to_string(value).unwrap_or_else(|_| kind(value)),
+        value => serde_json::to_string(value).unwrap_or_else(|_| describe_value(value)),
     }
 }
 
 /// A value of the wrong type. The tree has no lines, so the first one that has this key and this value is named.
-fn wrong(text: &str, key: &str, value: &Node, needed: &str) -> Problem {
+fn type_error(text: &str, key: &str, value: &Node, needed: &str) -> ConvertError {
     let key_in_text = format!("{key:?}");
     let value_in_text = match value {
         Node::Sequence(_) | Node::Mapping(_) => String::new(),
-        value => shown(value),
+        value => format_value(value),
     };
-    let is_meant = |line: &str| line.contains(&key_in_text) && line.contains(&value_in_text);
-    Problem {
-        line: text.lines().position(is_meant).map_or(1, |index| index + 1),
-        problem: format!("{key} is {}; expected {needed}", kind(value)),
+    let is_match = |line: &str| line.contains(&key_in_text) && line.contains(&value_in_text);
+    ConvertError {
+        line: text.lines().position(is_match).map_or(1, |index| index + 1),
+        problem: format!("{key} is {}; expected {needed}", describe_value(value)),
     }
 }

@@ -1,6 +1,6 @@
 //! `plasmavmc convert`: reads definitions of VMs from other systems, and prints an environment file.
 //!
-//! Each kind of file has a module that adds its VMs to an [`Environment`], without I/O. No setting may disappear
+//! Each kind of file has a module that adds its VMs to an [`ConvertedEnvironment`], without I/O. No setting may disappear
 //! silently: what has no counterpart here becomes a comment in the file, and a note if it matters for the guest.
 
 mod environment;
@@ -13,44 +13,46 @@ use plasmavmc_proto::api::CreateVmRequest;
 use crate::args::{ConvertArgs, DefinitionKind};
 use crate::failure::Failure;
 use crate::show;
-use crate::show::Screen;
+use crate::show::Printer;
 use crate::vms::read_text;
-use environment::Environment;
+use environment::ConvertedEnvironment;
 
 pub use environment::{LAN, PRIVATE};
-pub use names::allowed as allowed_name;
+pub use names::sanitize as allowed_name;
 
 /// What is wrong with a file, and in which line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConvertError {
     pub line: usize,
     pub problem: String,
 }
 
-pub fn run(args: &ConvertArgs, screen: Screen) -> Result<(), Failure> {
-    let mut environment = Environment::default();
+pub fn run(args: &ConvertArgs, screen: Printer) -> Result<(), Failure> {
+    let mut environment = ConvertedEnvironment::default();
     for path in &args.files {
         let file = path
             .file_name()
             .map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let added = add(&mut environment, &file, &read_text(path)?, args.from);
-        added.map_err(|Problem { line, problem }| Failure::Usage(format!("{}:{line}: {problem}", path.display())))?;
+        added.map_err(|ConvertError { line, problem }| {
+            Failure::Usage(format!("{}:{line}: {problem}", path.display()))
+        })?;
     }
-    show::print(&environment.text())?;
+    show::print(&environment.to_yaml())?;
     for note in environment.notes() {
-        screen.note(&note);
+        screen.print_note(&note);
     }
     Ok(())
 }
 
 /// A VM of Proxmox whose disks are about to be copied.
 #[derive(Debug)]
-pub struct Moving {
+pub struct ProxmoxImport {
     pub vm: CreateVmRequest,
     /// What is different here.
     pub notes: Vec<String>,
     /// The settings for devices that cannot come along.
-    pub devices: Vec<String>,
+    pub unsupported_devices: Vec<String>,
     /// The volume of each disk, by its name.
     pub volumes: Vec<(String, String)>,
     /// The volume with its UEFI variables, if our firmware can use them.
@@ -60,20 +62,30 @@ pub struct Moving {
 }
 
 /// `text` is its configuration file.
-pub fn moving(id: u32, text: &str) -> Result<Moving, String> {
-    let told = |Problem { line, problem }| format!("line {line}: {problem}");
-    let mut environment = Environment::default();
-    proxmox::add(&mut environment, &format!("{id}.conf"), text).map_err(told)?;
-    let notes = environment.vms.iter().flat_map(|vm| vm.lost.clone()).collect();
-    proxmox::moving(crate::environments::only_vm(&environment.text())?, notes, text).map_err(told)
+pub fn prepare_import(id: u32, text: &str) -> Result<ProxmoxImport, String> {
+    let describe = |ConvertError { line, problem }| format!("line {line}: {problem}");
+    let mut environment = ConvertedEnvironment::default();
+    proxmox::add(&mut environment, &format!("{id}.conf"), text).map_err(describe)?;
+    let notes = environment.vms.iter().flat_map(|vm| vm.differences.clone()).collect();
+    proxmox::prepare_import(
+        crate::environments::parse_single_vm(&environment.to_yaml())?,
+        notes,
+        text,
+    )
+    .map_err(describe)
 }
 
 /// Adds the VMs of one file.
-fn add(environment: &mut Environment, file: &str, text: &str, kind: Option<DefinitionKind>) -> Result<(), Problem> {
-    match kind.or_else(|| kind_of(text)) {
+fn add(
+    environment: &mut ConvertedEnvironment,
+    file: &str,
+    text: &str,
+    kind: Option<DefinitionKind>,
+) -> Result<(), ConvertError> {
+    match kind.or_else(|| detect_kind(text)) {
         Some(DefinitionKind::Proxmox) => proxmox::add(environment, file, text),
         Some(DefinitionKind::Json) => json::add(environment, file, text),
-        None => Err(Problem {
+        None => Err(ConvertError {
             line: 1,
             problem: "expected a Proxmox VM configuration (/etc/pve/qemu-server/ID.conf) or JSON; \
                  specify the format with --from"
@@ -82,14 +94,14 @@ fn add(environment: &mut Environment, file: &str, text: &str, kind: Option<Defin
     }
 }
 
-fn kind_of(text: &str) -> Option<DefinitionKind> {
+fn detect_kind(text: &str) -> Option<DefinitionKind> {
     if text.trim_start().starts_with(['{', '[']) {
         return Some(DefinitionKind::Json);
     }
     let mut lines = text
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
-    let is_setting = lines.next().is_some_and(|line| proxmox::setting(line).is_some());
+    let is_setting = lines.next().is_some_and(|line| proxmox::parse_setting(line).is_some());
     is_setting.then_some(DefinitionKind::Proxmox)
 }
 

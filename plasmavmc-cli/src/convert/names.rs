@@ -6,7 +6,7 @@ const MAX_BYTES: usize = 63;
 
 /// The closest name that is allowed for VMs, networks, disks and images. `prefix` comes first if the text does not
 /// begin with a letter.
-pub fn allowed(text: &str, prefix: &str) -> String {
+pub fn sanitize(text: &str, prefix: &str) -> String {
     if ShortName::new(text).is_ok() {
         return text.to_owned();
     }
@@ -18,29 +18,29 @@ pub fn allowed(text: &str, prefix: &str) -> String {
             name.push('-');
         }
     }
-    let name = cut(&name, MAX_BYTES);
+    let name = truncate(&name, MAX_BYTES);
     match ShortName::new(name) {
         Ok(name) => name.into(),
-        Err(_) => cut(&format!("{prefix}-{name}"), MAX_BYTES).to_owned(),
+        Err(_) => truncate(&format!("{prefix}-{name}"), MAX_BYTES).to_owned(),
     }
 }
 
 /// This name, or if it is taken, `name-2`, `name-3` and so on.
-pub fn free(wanted: &str, is_taken: impl Fn(&str) -> bool) -> String {
-    let mut name = cut(wanted, MAX_BYTES).to_owned();
+pub fn unique(preferred: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let mut name = truncate(preferred, MAX_BYTES).to_owned();
     let mut count = 1;
     while is_taken(&name) {
         count += 1;
         let end = format!("-{count}");
-        name = format!("{}{end}", cut(wanted, MAX_BYTES - end.len()));
+        name = format!("{}{end}", truncate(preferred, MAX_BYTES - end.len()));
     }
     name
 }
 
 /// Both names, with a hyphen between them. Only the first one may become shorter.
 pub fn joined(first: &str, last: &str) -> String {
-    let room = MAX_BYTES.saturating_sub(last.len() + 1);
-    format!("{}-{last}", cut(first, room))
+    let space = MAX_BYTES.saturating_sub(last.len() + 1);
+    format!("{}-{last}", truncate(first, space))
 }
 
 /// The closest key of a label, if there is one.
@@ -56,8 +56,8 @@ pub fn label(text: &str) -> Option<String> {
 }
 
 /// The beginning of a name of ASCII letters, without a hyphen at its end.
-fn cut(name: &str, most: usize) -> &str {
-    name.get(..most).unwrap_or(name).trim_end_matches('-')
+fn truncate(name: &str, max_bytes: usize) -> &str {
+    name.get(..max_bytes).unwrap_or(name).trim_end_matches('-')
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
             (long.as_str(), &long[..63]),
         ];
         for (given, expected) in table {
-            let name = allowed(given, "vm");
+            let name = sanitize(given, "vm");
             assert_eq!(name, expected, "{given}");
             assert!(VmName::new(name).is_ok(), "{given}");
         }
@@ -94,9 +94,9 @@ mod tests {
     #[test]
     fn a_taken_name_gets_a_number_and_stays_short_enough() {
         let long = "x".repeat(63);
-        assert_eq!(free("web", |_| false), "web");
-        assert_eq!(free("web", |name| ["web", "web-2"].contains(&name)), "web-3");
-        assert_eq!(free(&long, |name| name == long), format!("{}-2", &long[..61]));
+        assert_eq!(unique("web", |_| false), "web");
+        assert_eq!(unique("web", |name| ["web", "web-2"].contains(&name)), "web-3");
+        assert_eq!(unique(&long, |name| name == long), format!("{}-2", &long[..61]));
     }
 
     #[test]

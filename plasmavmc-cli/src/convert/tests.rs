@@ -14,11 +14,11 @@ const JSON: (&str, &str) = ("vms.json", include_str!("tests/vms.json"));
 
 /// What the files become: the text, the same as a tree, and the notes.
 fn converted(files: &[(&str, &str)]) -> (String, Node, String) {
-    let mut environment = Environment::default();
+    let mut environment = ConvertedEnvironment::default();
     for (file, text) in files {
         add(&mut environment, file, text, None).unwrap_or_else(|problem| panic!("{file}: {problem:?}"));
     }
-    let text = environment.text();
+    let text = environment.to_yaml();
     let tree = serde_yaml_ng::from_str(&text).unwrap_or_else(|error| panic!("{error}:\n{text}"));
     (text, tree, environment.notes().join("\n"))
 }
@@ -82,7 +82,7 @@ fn a_vm_of_proxmox_keeps_what_has_a_counterpart() {
         ("boot_order", "[scsi0, ide2, net0]"),
         ("priority", "198"),
         ("labels", "{prod: 'true', web: 'true'}"),
-        ("protected", "true"),
+        ("deletion_protection", "true"),
     ];
     check(&[SHOP], "vms/shop-example-com", &expected);
     check(&[SHOP], "networks", &[("vmbr1-vlan30", "{bridge: vmbr1, vlan: 30}")]);
@@ -271,7 +271,7 @@ fn what_cannot_be_read_is_told_with_its_line() {
         ("[{\"vmid\": 0}]", 1, "from 1 to 999999999"),
     ];
     for (text, line, says) in table {
-        let problem = add(&mut Environment::default(), "7.conf", text, None).expect_err(text);
+        let problem = add(&mut ConvertedEnvironment::default(), "7.conf", text, None).expect_err(text);
         assert!(
             problem.line == line && problem.problem.contains(says),
             "{text}: {problem:?}"

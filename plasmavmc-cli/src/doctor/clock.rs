@@ -5,48 +5,49 @@
 
 use std::path::Path;
 
-use super::{Finding, Verdict, output_of};
+use super::{CheckStatus, Finding, output_of};
 
 const CHECK: &str = "clock";
 
 pub async fn findings() -> Vec<Finding> {
     vec![
-        synchronised().await,
-        source(Path::new(
+        check_sync().await,
+        check_clock_source(Path::new(
             "/sys/devices/system/clocksource/clocksource0/current_clocksource",
         )),
     ]
 }
 
-async fn synchronised() -> Finding {
+async fn check_sync() -> Finding {
     // systemd-timesyncd creates this file after its first synchronization.
     if Path::new("/run/systemd/timesync/synchronized").exists() {
         return Finding::good(CHECK, "synchronised by systemd-timesyncd");
     }
     // The state that the kernel reports (adjtimex), regardless of which program synchronizes the clock.
-    let told = output_of("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
-    match told.as_deref() {
+    let output = output_of("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
+    match output.as_deref() {
         Some("yes") => return Finding::good(CHECK, "synchronised"),
         Some("no") => return unsynchronised("not synchronised, according to the kernel"),
         _ => {}
     }
     match output_of("chronyc", &["-c", "tracking"]).await {
-        Some(tracking) => of_chrony(&tracking),
+        Some(tracking) => chrony_finding(&tracking),
         None => Finding::new(
             CHECK,
-            Verdict::Warning,
+            CheckStatus::Warning,
             "synchronisation status not available from systemd or chrony",
         )
-        .with("apt-get install chrony, on every host"),
+        .with_remedy("apt-get install chrony, on every host"),
     }
 }
 
-fn unsynchronised(says: &str) -> Finding {
-    Finding::new(CHECK, Verdict::Warning, says).with("timedatectl set-ntp true, or apt-get install chrony")
+fn unsynchronised(message: &str) -> Finding {
+    Finding::new(CHECK, CheckStatus::Warning, message)
+        .with_remedy("timedatectl set-ntp true, or apt-get install chrony")
 }
 
 /// The fields of `chronyc -c tracking`: the fifth is the offset, the last is `Normal` once the clock is synchronized.
-fn of_chrony(tracking: &str) -> Finding {
+fn chrony_finding(tracking: &str) -> Finding {
     let fields: Vec<&str> = tracking.split(',').collect();
     match (
         fields.last(),
@@ -60,7 +61,7 @@ fn of_chrony(tracking: &str) -> Finding {
     }
 }
 
-fn source(file: &Path) -> Finding {
+fn check_clock_source(file: &Path) -> Finding {
     let check = "clock source";
     match std::fs::read_to_string(file).as_deref().map(str::trim) {
         Ok(source @ ("tsc" | "kvm-clock" | "arch_sys_counter" | "hyperv_clocksource_tsc_page")) => {
@@ -68,10 +69,10 @@ fn source(file: &Path) -> Finding {
         }
         Ok(source) => Finding::new(
             check,
-            Verdict::Note,
+            CheckStatus::Note,
             format!("{source}: slower to read than tsc, and may drift more"),
         ),
-        Err(error) => Finding::new(check, Verdict::Note, format!("unknown: {error}")),
+        Err(error) => Finding::new(check, CheckStatus::Note, format!("unknown: {error}")),
     }
 }
 
@@ -83,17 +84,17 @@ mod tests {
     fn chrony_is_believed_when_it_says_normal() {
         let normal =
             "A9FEA97B,169.254.169.123,4,1700000000.1,-0.000012,0.00001,0.00002,-5.1,0.0,0.02,0.0003,0.0002,16.1,Normal";
-        let finding = of_chrony(normal);
+        let finding = chrony_finding(normal);
         assert_eq!(
             (finding.verdict, finding.says.as_str()),
-            (Verdict::Good, "synchronised by chrony, offset 0.012 ms")
+            (CheckStatus::Good, "synchronised by chrony, offset 0.012 ms")
         );
         for bad in [
             "",
             "x",
             "7F7F0101,,0,0.0,0.0,0.0,0.0,0.0,0.0,0.0,1.0,1.0,0.0,Not synchronised",
         ] {
-            assert_eq!(of_chrony(bad).verdict, Verdict::Warning, "{bad}");
+            assert_eq!(chrony_finding(bad).verdict, CheckStatus::Warning, "{bad}");
         }
     }
 }

@@ -4,22 +4,22 @@ use std::fs::OpenOptions;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::{Finding, Verdict};
+use super::{CheckStatus, Finding};
 
 pub fn findings() -> Vec<Finding> {
     let mut findings = vec![
-        who(),
-        program("qemu-system-x86_64", "qemu-system-x86"),
-        program("qemu-img", "qemu-utils"),
+        check_user(),
+        check_program("qemu-system-x86_64", "qemu-system-x86"),
+        check_program("qemu-img", "qemu-utils"),
     ];
-    findings.push(device(
+    findings.push(check_device(
         "/dev/kvm",
         "VMs are emulated (TCG) and much slower",
         "enable hardware virtualization in the firmware, or nested virtualization if this is a \
          VM; then modprobe kvm_intel or kvm_amd",
         "usermod -aG kvm USER, or run the server as root",
     ));
-    findings.push(device(
+    findings.push(check_device(
         "/dev/net/tun",
         "only `--nic user` works, no bridges",
         "modprobe tun",
@@ -28,23 +28,25 @@ pub fn findings() -> Vec<Finding> {
     findings
 }
 
-fn who() -> Finding {
+fn check_user() -> Finding {
     if rustix::process::geteuid().is_root() {
         return Finding::good("user", "root");
     }
-    let says = "not root: tap devices, bridges, cgroups, and the guard's real-time priority and locked \
+    let message = "not root: tap devices, bridges, cgroups, and the guard's real-time priority and locked \
          memory are unavailable; VMs run as this user";
-    Finding::new("user", Verdict::Note, says)
+    Finding::new("user", CheckStatus::Note, message)
 }
 
-fn program(name: &str, package: &str) -> Finding {
-    match found_in_path(name) {
+fn check_program(name: &str, package: &str) -> Finding {
+    match find_in_path(name) {
         Some(path) => Finding::good(name, path.display().to_string()),
-        None => Finding::new(name, Verdict::Bad, "not found in PATH").with(format!("apt-get install {package}")),
+        None => {
+            Finding::new(name, CheckStatus::Bad, "not found in PATH").with_remedy(format!("apt-get install {package}"))
+        }
     }
 }
 
-fn found_in_path(name: &str) -> Option<PathBuf> {
+fn find_in_path(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)
         .map(|dir| dir.join(name))
@@ -56,15 +58,19 @@ fn is_executable(file: &Path) -> bool {
     std::fs::metadata(file).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-fn device(path: &str, without: &str, if_missing: &str, if_forbidden: &str) -> Finding {
+fn check_device(path: &str, consequence: &str, if_missing: &str, if_forbidden: &str) -> Finding {
     match OpenOptions::new().read(true).write(true).open(path) {
         Ok(_) => Finding::good(path, "opens"),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Finding::new(path, Verdict::Warning, format!("permission denied: {without}")).with(if_forbidden)
+            Finding::new(path, CheckStatus::Warning, format!("permission denied: {consequence}"))
+                .with_remedy(if_forbidden)
         }
-        Err(error) => {
-            Finding::new(path, Verdict::Warning, format!("cannot be opened ({error}): {without}")).with(if_missing)
-        }
+        Err(error) => Finding::new(
+            path,
+            CheckStatus::Warning,
+            format!("cannot be opened ({error}): {consequence}"),
+        )
+        .with_remedy(if_missing),
     }
 }
 
@@ -74,17 +80,17 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_said_with_a_remedy() {
-        let finding = program("no-such-program-here", "some-package");
+        let finding = check_program("no-such-program-here", "some-package");
         assert_eq!(
             (finding.verdict, finding.remedy.as_str()),
-            (Verdict::Bad, "apt-get install some-package")
+            (CheckStatus::Bad, "apt-get install some-package")
         );
-        assert_eq!(program("sh", "dash").verdict, Verdict::Good);
-        let finding = device("/dev/no-such-device", "nothing works", "make it", "open it");
+        assert_eq!(check_program("sh", "dash").verdict, CheckStatus::Good);
+        let finding = check_device("/dev/no-such-device", "nothing works", "make it", "open it");
         assert_eq!(
             (finding.verdict, finding.remedy.as_str()),
-            (Verdict::Warning, "make it")
+            (CheckStatus::Warning, "make it")
         );
-        assert_eq!(device("/dev/null", "", "", "").verdict, Verdict::Good);
+        assert_eq!(check_device("/dev/null", "", "", "").verdict, CheckStatus::Good);
     }
 }

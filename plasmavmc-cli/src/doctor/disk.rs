@@ -6,48 +6,49 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{Finding, Verdict};
+use super::{CheckStatus, Finding};
 
 const CHECK: &str = "fsync";
 const WRITES: usize = 100;
 /// Stops the measurement early on a very slow disk.
-const LONGEST: Duration = Duration::from_secs(5);
+const MAX_DURATION: Duration = Duration::from_secs(5);
 /// An ordinary SSD without power-loss protection takes 1 to 5 ms.
 const SLOW: Duration = Duration::from_millis(20);
 /// Close to the lease time, and the host has other writes as well.
 const TOO_SLOW: Duration = Duration::from_millis(500);
 
 pub async fn finding(dir: &Path) -> Finding {
-    let Some(dir) = existing(dir) else {
+    let Some(dir) = existing_ancestor(dir) else {
         return Finding::new(
             CHECK,
-            Verdict::Note,
+            CheckStatus::Note,
             format!("not measured: {} does not exist", dir.display()),
         );
     };
     let measured_dir = dir.clone();
     match tokio::task::spawn_blocking(move || measure(&measured_dir)).await {
-        Ok(Ok(times)) => judge(&dir, times),
+        Ok(Ok(times)) => latency_finding(&dir, times),
         Ok(Err(error)) => {
-            let says = format!("not measured in {}: {error}", dir.display());
-            Finding::new(CHECK, Verdict::Note, says).with("run as the server's user, or specify a directory with --dir")
+            let message = format!("not measured in {}: {error}", dir.display());
+            Finding::new(CHECK, CheckStatus::Note, message)
+                .with_remedy("run as the server's user, or specify a directory with --dir")
         }
-        Err(error) => Finding::new(CHECK, Verdict::Note, format!("not measured: {error}")),
+        Err(error) => Finding::new(CHECK, CheckStatus::Note, format!("not measured: {error}")),
     }
 }
 
 /// The directory or its nearest existing parent: the directory will be created on the same disk.
-fn existing(dir: &Path) -> Option<PathBuf> {
+fn existing_ancestor(dir: &Path) -> Option<PathBuf> {
     dir.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned)
 }
 
 /// The test file. Dropping it removes it on every path.
-struct Probe {
+struct ProbeFile {
     path: PathBuf,
     file: File,
 }
 
-impl Probe {
+impl ProbeFile {
     fn new(dir: &Path) -> io::Result<Self> {
         let path = dir.join(format!(".plasmavmc-doctor-{}", uuid::Uuid::new_v4()));
         let file = File::options().write(true).create_new(true).open(&path)?;
@@ -55,7 +56,7 @@ impl Probe {
     }
 }
 
-impl Drop for Probe {
+impl Drop for ProbeFile {
     fn drop(&mut self) {
         // If this fails, only a small file is left.
         let _ = std::fs::remove_file(&self.path);
@@ -64,10 +65,10 @@ impl Drop for Probe {
 
 /// The duration of each write, shortest first.
 fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
-    let mut probe = Probe::new(dir)?;
+    let mut probe = ProbeFile::new(dir)?;
     let begun = Instant::now();
     let mut times = Vec::new();
-    while times.len() < WRITES && begun.elapsed() < LONGEST {
+    while times.len() < WRITES && begun.elapsed() < MAX_DURATION {
         let before = Instant::now();
         probe.file.write_all(&[0x5a; 4096])?;
         probe.file.sync_data()?;
@@ -77,29 +78,29 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
     Ok(times)
 }
 
-fn judge(dir: &Path, times: Vec<Duration>) -> Finding {
+fn latency_finding(dir: &Path, times: Vec<Duration>) -> Finding {
     let at = |percent: usize| times.get((times.len() * percent / 100).min(times.len() - 1)).copied();
     let (Some(median), Some(worst)) = (at(50), at(99)) else {
-        return Finding::new(CHECK, Verdict::Note, "not measured");
+        return Finding::new(CHECK, CheckStatus::Note, "not measured");
     };
     let ms = |duration: Duration| format!("{:.2} ms", duration.as_secs_f64() * 1000.0);
-    let says = format!("{} median, {} p99, 4 KiB in {}", ms(median), ms(worst), dir.display());
+    let message = format!("{} median, {} p99, 4 KiB in {}", ms(median), ms(worst), dir.display());
     let (verdict, remedy) = if worst >= TOO_SLOW {
         (
-            Verdict::Bad,
+            CheckStatus::Bad,
             "this disk is too slow for the cluster store, so the host would appear offline; move \
              the directory to an SSD",
         )
     } else if worst >= SLOW {
         (
-            Verdict::Warning,
+            CheckStatus::Warning,
             "this latency delays every cluster change; an SSD with power-loss protection is \
              recommended",
         )
     } else {
-        return Finding::good(CHECK, says);
+        return Finding::good(CHECK, message);
     };
-    Finding::new(CHECK, verdict, says).with(remedy)
+    Finding::new(CHECK, verdict, message).with_remedy(remedy)
 }
 
 #[cfg(test)]
@@ -108,10 +109,15 @@ mod tests {
 
     #[test]
     fn a_slow_disk_is_told_from_a_fast_one() {
-        let judged = |ms: u64| judge(Path::new("/x"), vec![Duration::from_millis(ms); 10]).verdict;
+        let judged = |ms: u64| latency_finding(Path::new("/x"), vec![Duration::from_millis(ms); 10]).verdict;
         assert_eq!(
             [judged(1), judged(20), judged(499), judged(500)],
-            [Verdict::Good, Verdict::Warning, Verdict::Warning, Verdict::Bad]
+            [
+                CheckStatus::Good,
+                CheckStatus::Warning,
+                CheckStatus::Warning,
+                CheckStatus::Bad
+            ]
         );
     }
 

@@ -2,25 +2,25 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit};
 
-use super::{Finding, Verdict};
+use super::{CheckStatus, Finding};
 
 /// A VM needs about eight descriptors in the server, and there may be hundreds of VMs.
-const DESCRIPTORS: u64 = 8192;
+const MIN_OPEN_FILES: u64 = 8192;
 /// Each QEMU has several threads.
-const PROCESSES: u64 = 4096;
+const MIN_PROCESSES: u64 = 4096;
 
 pub fn findings() -> Vec<Finding> {
     vec![
-        at_least(
+        check_limit(
             "open files",
             getrlimit(Resource::Nofile),
-            DESCRIPTORS,
+            MIN_OPEN_FILES,
             "LimitNOFILE=1048576 in the unit; ulimit -Hn",
         ),
-        at_least(
+        check_limit(
             "processes",
             getrlimit(Resource::Nproc),
-            PROCESSES,
+            MIN_PROCESSES,
             "TasksMax=infinity in the unit; ulimit -Hu",
         ),
         core_size(getrlimit(Resource::Core)),
@@ -28,13 +28,13 @@ pub fn findings() -> Vec<Finding> {
 }
 
 /// Checks the hard limit, because a server raises its soft limit up to it.
-fn at_least(check: &str, limit: Rlimit, needed: u64, remedy: &str) -> Finding {
+fn check_limit(check: &str, limit: Rlimit, needed: u64, remedy: &str) -> Finding {
     match limit.maximum {
         None => Finding::good(check, "no limit"),
         Some(maximum) if maximum >= needed => Finding::good(check, format!("up to {maximum}")),
         Some(maximum) => {
-            let says = format!("limited to {maximum}; a few hundred VMs require {needed}");
-            Finding::new(check, Verdict::Warning, says).with(remedy)
+            let message = format!("limited to {maximum}; a few hundred VMs require {needed}");
+            Finding::new(check, CheckStatus::Warning, message).with_remedy(remedy)
         }
     }
 }
@@ -46,7 +46,7 @@ fn core_size(limit: Rlimit) -> Finding {
         Some(0) => Finding::good(check, "off"),
         _ => Finding::new(
             check,
-            Verdict::Note,
+            CheckStatus::Note,
             "on: a QEMU core dump can be as large as the guest's memory",
         ),
     }
@@ -59,14 +59,17 @@ mod tests {
     #[test]
     fn the_hard_limit_counts() {
         let limit = |current, maximum| Rlimit { current, maximum };
-        assert_eq!(at_least("x", limit(Some(1024), None), 8192, "").verdict, Verdict::Good);
         assert_eq!(
-            at_least("x", limit(Some(1024), Some(8192)), 8192, "").verdict,
-            Verdict::Good
+            check_limit("x", limit(Some(1024), None), 8192, "").verdict,
+            CheckStatus::Good
         );
         assert_eq!(
-            at_least("x", limit(Some(1024), Some(8191)), 8192, "").verdict,
-            Verdict::Warning
+            check_limit("x", limit(Some(1024), Some(8192)), 8192, "").verdict,
+            CheckStatus::Good
+        );
+        assert_eq!(
+            check_limit("x", limit(Some(1024), Some(8191)), 8192, "").verdict,
+            CheckStatus::Warning
         );
     }
 }

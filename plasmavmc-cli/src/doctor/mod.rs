@@ -17,14 +17,14 @@ use serde::Serialize;
 use crate::args::DoctorArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::show::{Cell, Table, Tone};
+use crate::show::{Cell, CellStyle, Table};
 
 /// Timeout for helper programs; all of them normally answer at once.
-const PROGRAM_WITHIN: Duration = Duration::from_secs(3);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum CheckStatus {
     #[serde(rename = "ok")]
     Good,
     /// For information only.
@@ -38,14 +38,14 @@ pub enum Verdict {
 #[derive(Debug, Clone, Serialize)]
 pub struct Finding {
     pub check: String,
-    pub verdict: Verdict,
+    pub verdict: CheckStatus,
     pub says: String,
     /// What to do; empty if nothing.
     pub remedy: String,
 }
 
 impl Finding {
-    pub fn new(check: &str, verdict: Verdict, says: impl Into<String>) -> Self {
+    pub fn new(check: &str, verdict: CheckStatus, says: impl Into<String>) -> Self {
         Self {
             check: check.to_owned(),
             verdict,
@@ -55,10 +55,10 @@ impl Finding {
     }
 
     pub fn good(check: &str, says: impl Into<String>) -> Self {
-        Self::new(check, Verdict::Good, says)
+        Self::new(check, CheckStatus::Good, says)
     }
 
-    pub fn with(mut self, remedy: impl Into<String>) -> Self {
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = remedy.into();
         self
     }
@@ -75,10 +75,10 @@ pub async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     }
     context
         .screen
-        .value(&findings, || text(&findings, context.screen.colours))?;
+        .print_value(&findings, || format_findings(&findings, context.screen.colours))?;
     match findings
         .iter()
-        .filter(|finding| finding.verdict == Verdict::Bad)
+        .filter(|finding| finding.verdict == CheckStatus::Bad)
         .count()
     {
         0 => Ok(()),
@@ -86,22 +86,22 @@ pub async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     }
 }
 
-fn word(verdict: Verdict) -> (&'static str, Tone) {
+fn status_label(verdict: CheckStatus) -> (&'static str, CellStyle) {
     match verdict {
-        Verdict::Good => ("ok", Tone::Good),
-        Verdict::Note => ("note", Tone::Plain),
-        Verdict::Warning => ("warning", Tone::Warning),
-        Verdict::Bad => ("bad", Tone::Bad),
+        CheckStatus::Good => ("ok", CellStyle::Good),
+        CheckStatus::Note => ("note", CellStyle::Plain),
+        CheckStatus::Warning => ("warning", CellStyle::Warning),
+        CheckStatus::Bad => ("bad", CellStyle::Bad),
     }
 }
 
-fn text(findings: &[Finding], colours: bool) -> String {
+fn format_findings(findings: &[Finding], colours: bool) -> String {
     let mut table = Table::new(&["CHECK", "STATUS", "DETAILS"]);
     for finding in findings {
-        let (word, tone) = word(finding.verdict);
-        table.row(vec![
+        let (word, tone) = status_label(finding.verdict);
+        table.add_row(vec![
             finding.check.clone().into(),
-            Cell::toned(word, tone),
+            Cell::styled(word, tone),
             finding.says.clone().into(),
         ]);
     }
@@ -109,7 +109,7 @@ fn text(findings: &[Finding], colours: bool) -> String {
     let remedies: Vec<String> = remedies
         .map(|finding| format!("  {}: {}", finding.check, finding.remedy))
         .collect();
-    let table = table.written(colours);
+    let table = table.render(colours);
     if remedies.is_empty() {
         table
     } else {
@@ -124,7 +124,7 @@ pub(super) async fn output_of(program: &str, arguments: &[&str]) -> Option<Strin
         .args(arguments)
         .stdin(std::process::Stdio::null())
         .kill_on_drop(true);
-    let output = tokio::time::timeout(PROGRAM_WITHIN, command.output())
+    let output = tokio::time::timeout(PROGRAM_TIMEOUT, command.output())
         .await
         .ok()?
         .ok()?;
@@ -142,15 +142,20 @@ mod tests {
     fn findings_are_listed_with_what_to_do() {
         let findings = [
             Finding::good("clock", "synchronised"),
-            Finding::new("/dev/kvm", Verdict::Bad, "is not there").with("switch it on in the firmware"),
+            Finding::new("/dev/kvm", CheckStatus::Bad, "is not there").with_remedy("switch it on in the firmware"),
         ];
         assert_eq!(
-            text(&findings, false),
+            format_findings(&findings, false),
             "CHECK     STATUS  DETAILS\nclock     ok      synchronised\n/dev/kvm  bad     is not there\n\n\
              What to do:\n  /dev/kvm: switch it on in the firmware"
         );
-        let verdicts = [Verdict::Good, Verdict::Note, Verdict::Warning, Verdict::Bad];
-        let words = verdicts.map(|verdict| word(verdict).0);
+        let verdicts = [
+            CheckStatus::Good,
+            CheckStatus::Note,
+            CheckStatus::Warning,
+            CheckStatus::Bad,
+        ];
+        let words = verdicts.map(|verdict| status_label(verdict).0);
         assert_eq!(serde_json::json!(verdicts), serde_json::json!(words));
     }
 

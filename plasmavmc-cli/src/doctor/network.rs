@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use plasmavmc_types::{BridgeName, is_made_by_people};
+use plasmavmc_types::{BridgeName, is_unmanaged_bridge};
 
-use super::{Finding, Verdict};
+use super::{CheckStatus, Finding};
 
 pub fn findings() -> Vec<Finding> {
     vec![bridges(Path::new("/sys/class/net"))]
@@ -14,17 +14,17 @@ fn bridges(devices: &Path) -> Finding {
     let names = std::fs::read_dir(devices).into_iter().flatten().flatten();
     let names = names.filter(|entry| entry.path().join("bridge").is_dir());
     let names = names.filter_map(|entry| BridgeName::new(entry.file_name().into_string().ok()?).ok());
-    let names = names.filter(is_made_by_people).map(|name| name.to_string());
+    let names = names.filter(is_unmanaged_bridge).map(|name| name.to_string());
     let mut names: Vec<String> = names.collect();
     names.sort();
     if names.is_empty() {
         return Finding::new(
             "bridges",
-            Verdict::Note,
+            CheckStatus::Note,
             "none: VMs in the network lan use this host's network card directly and cannot reach \
              this host",
         )
-        .with("to let VMs reach this host, create a bridge: sudo plasmavmc-server setup-bridge");
+        .with_remedy("to let VMs reach this host, create a bridge: sudo plasmavmc-server setup-bridge");
     }
     Finding::good("bridges", names.join(", "))
 }
@@ -40,7 +40,7 @@ mod tests {
         for directory in ["pn1/bridge", "pb30/bridge"] {
             std::fs::create_dir_all(dir.path().join(directory)).unwrap();
         }
-        assert_eq!(bridges(dir.path()).verdict, Verdict::Note);
+        assert_eq!(bridges(dir.path()).verdict, CheckStatus::Note);
         for directory in ["lo", "br1/bridge", "br0/bridge"] {
             std::fs::create_dir_all(dir.path().join(directory)).unwrap();
         }

@@ -6,118 +6,122 @@ use std::time::{Duration, Instant};
 use plasmavmc_proto::api::{ClusterStatusRequest, Host, ListHostsRequest, host};
 use tokio::net::TcpStream;
 
-use super::{Finding, Verdict};
+use super::{CheckStatus, Finding};
 use crate::context::Context;
-use crate::failure::{Exit, Failure, LOG_IN};
+use crate::failure::{ExitKind, Failure, LOGIN_HINT};
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn findings(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();
     for server in context.client.servers() {
-        findings.push(port("server", server.address()).await);
+        findings.push(check_port("server", server.address()).await);
     }
     let status = match context
         .client
-        .ask("get the cluster status", ClusterStatusRequest {})
+        .call("get the cluster status", ClusterStatusRequest {})
         .await
     {
         Ok(status) => status,
         Err(failure) => {
-            findings.push(without_status(&failure));
+            findings.push(status_error_finding(&failure));
             return findings;
         }
     };
     findings.push(match status.has_quorum {
         true => Finding::good("cluster", format!("has quorum, leader: {}", status.leader)),
-        false => Finding::new("cluster", Verdict::Bad, "no quorum: changes are not possible")
-            .with("see which members are missing: plasmavmc cluster members"),
+        false => Finding::new("cluster", CheckStatus::Bad, "no quorum: changes are not possible")
+            .with_remedy("see which members are missing: plasmavmc cluster members"),
     });
     if status.version != env!("CARGO_PKG_VERSION") {
-        let says = format!(
+        let message = format!(
             "server version {}, client version {}",
             status.version,
             env!("CARGO_PKG_VERSION")
         );
-        findings.push(Finding::new("version", Verdict::Note, says));
+        findings.push(Finding::new("version", CheckStatus::Note, message));
     }
     for warning in &status.warnings {
-        findings.push(Finding::new("cluster", Verdict::Warning, warning));
+        findings.push(Finding::new("cluster", CheckStatus::Warning, warning));
     }
     for member in &status.members {
-        findings.push(port(&format!("member {}", member.name), &member.address).await);
+        findings.push(check_port(&format!("member {}", member.name), &member.address).await);
     }
-    findings.extend(hosts(context).await);
+    findings.extend(check_hosts(context).await);
     findings
 }
 
-fn without_status(failure: &Failure) -> Finding {
+fn status_error_finding(failure: &Failure) -> Finding {
     // Nothing is wrong with a host that was just installed.
     if failure.reason().as_deref() == Some("NOT_IN_A_CLUSTER") {
-        return Finding::new("cluster", Verdict::Note, "this host is not in a cluster yet")
-            .with("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
+        return Finding::new("cluster", CheckStatus::Note, "this host is not in a cluster yet")
+            .with_remedy("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
     }
     let remedy = match failure.exit() {
-        Exit::Denied => LOG_IN,
+        ExitKind::Denied => LOGIN_HINT,
         _ => {
             "start plasmavmc-server, specify another server with --server, or check only this \
              machine with --local"
         }
     };
-    Finding::new("cluster", Verdict::Bad, failure.to_string()).with(remedy)
+    Finding::new("cluster", CheckStatus::Bad, failure.to_string()).with_remedy(remedy)
 }
 
-async fn hosts(context: &Context) -> Vec<Finding> {
-    let hosts = match context.client.ask("list hosts", ListHostsRequest { stale: true }).await {
+async fn check_hosts(context: &Context) -> Vec<Finding> {
+    let hosts = match context
+        .client
+        .call("list hosts", ListHostsRequest { stale: true })
+        .await
+    {
         Ok(answer) => answer.hosts,
-        Err(failure) => return vec![Finding::new("hosts", Verdict::Warning, failure.to_string())],
+        Err(failure) => return vec![Finding::new("hosts", CheckStatus::Warning, failure.to_string())],
     };
     let mut findings = Vec::new();
     for host in &hosts {
-        findings.extend(of_host(host));
+        findings.extend(host_findings(host));
         for address in &host.addresses {
-            findings.push(port(&format!("host {}", host.name), address).await);
+            findings.push(check_port(&format!("host {}", host.name), address).await);
         }
     }
     findings
 }
 
-fn of_host(host: &Host) -> Vec<Finding> {
+fn host_findings(host: &Host) -> Vec<Finding> {
     let check = format!("host {}", host.name);
     let mut findings = Vec::new();
     if host.state() != host::State::Alive {
-        let says = "no heartbeats received: the server is down or unreachable from the other hosts";
-        findings.push(Finding::new(&check, Verdict::Bad, says));
+        let message = "no heartbeats received: the server is down or unreachable from the other hosts";
+        findings.push(Finding::new(&check, CheckStatus::Bad, message));
     }
     if host.accelerator.starts_with("kvm") {
         findings.push(Finding::good(&check, format!("accelerator {}", host.accelerator)));
     } else if !host.accelerator.is_empty() {
-        let says = format!(
+        let message = format!(
             "accelerator {}: VMs are emulated and much slower than with KVM",
             host.accelerator
         );
-        findings.push(Finding::new(&check, Verdict::Warning, says));
+        findings.push(Finding::new(&check, CheckStatus::Warning, message));
     }
     findings.extend(
         host.warnings
             .iter()
-            .map(|warning| Finding::new(&check, Verdict::Warning, warning)),
+            .map(|warning| Finding::new(&check, CheckStatus::Warning, warning)),
     );
     findings
 }
 
 /// Whether the port accepts connections from this machine.
-async fn port(check: &str, address: &str) -> Finding {
+async fn check_port(check: &str, address: &str) -> Finding {
     let begun = Instant::now();
-    match tokio::time::timeout(CONNECT_WITHIN, TcpStream::connect(address)).await {
+    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => {
             let ms = begun.elapsed().as_secs_f64() * 1000.0;
             Finding::good(check, format!("{address} is reachable ({ms:.1} ms)"))
         }
-        Ok(Err(error)) => Finding::new(check, Verdict::Bad, format!("{address}: {error}"))
-            .with("check that the server is running and that no firewall blocks the port"),
-        Err(_) => Finding::new(check, Verdict::Bad, format!("{address} did not respond"))
-            .with("check that the host is powered on and that no firewall blocks the port"),
+        Ok(Err(error)) => Finding::new(check, CheckStatus::Bad, format!("{address}: {error}"))
+            .with_remedy("check that the server is running and that no firewall blocks the port"),
+        Err(_) => Finding::new(check, CheckStatus::Bad, format!("{address} did not respond"))
+            .with_remedy("check that the host is powered on and that no firewall blocks the port"),
     }
 }
 
@@ -135,21 +139,21 @@ mod tests {
         let refused = |reason: &str| {
             let details = ErrorDetails::with_error_info(reason, "plasmavmc", HashMap::<String, String>::new());
             let status = Status::with_error_details(Code::FailedPrecondition, "why", details);
-            without_status(&Failure::refused("ask", &status))
+            status_error_finding(&Failure::refused("ask", &status))
         };
         let new = refused("NOT_IN_A_CLUSTER");
-        assert_eq!(new.verdict, Verdict::Note);
+        assert_eq!(new.verdict, CheckStatus::Note);
         assert!(new.remedy.contains("plasmavmc cluster init"), "{new:?}");
-        assert_eq!(refused("OTHER").verdict, Verdict::Bad);
+        assert_eq!(refused("OTHER").verdict, CheckStatus::Bad);
     }
 
     #[tokio::test]
     async fn a_port_that_listens_is_told_from_one_that_does_not() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert_eq!(port("x", &address).await.verdict, Verdict::Good);
+        assert_eq!(check_port("x", &address).await.verdict, CheckStatus::Good);
         drop(listener);
-        assert_eq!(port("x", &address).await.verdict, Verdict::Bad);
+        assert_eq!(check_port("x", &address).await.verdict, CheckStatus::Bad);
     }
 
     #[test]
@@ -161,7 +165,7 @@ mod tests {
             warnings: vec!["an unknown QEMU runs".to_owned()],
             ..Host::default()
         };
-        let verdicts: Vec<Verdict> = of_host(&host).iter().map(|finding| finding.verdict).collect();
-        assert_eq!(verdicts, [Verdict::Bad, Verdict::Warning, Verdict::Warning]);
+        let verdicts: Vec<CheckStatus> = host_findings(&host).iter().map(|finding| finding.verdict).collect();
+        assert_eq!(verdicts, [CheckStatus::Bad, CheckStatus::Warning, CheckStatus::Warning]);
     }
 }

@@ -8,25 +8,25 @@ use plasmavmc_proto::api::{CreateVmRequest, DeclaredEnvironment, nic};
 const PLAIN_PASSWORDS: [&str; 3] = ["password:", "chpasswd:", "plain_text_passwd:"];
 
 /// The path in the message, and what is wrong there.
-type Finding = (String, String);
+type FieldIssue = (String, String);
 
 #[derive(Debug, Default, PartialEq)]
-pub struct Found {
-    pub mistakes: Vec<Finding>,
-    pub warnings: Vec<Finding>,
+pub struct ValidationReport {
+    pub errors: Vec<FieldIssue>,
+    pub warnings: Vec<FieldIssue>,
 }
 
-pub fn everything(environment: &DeclaredEnvironment) -> Found {
+pub fn validate(environment: &DeclaredEnvironment) -> ValidationReport {
     let vms = environment.vms.iter().filter_map(|declared| declared.vm.as_ref());
     let vms: Vec<&CreateVmRequest> = vms.collect();
-    Found {
-        mistakes: given_twice(&vms).into_iter().chain(circle(&vms)).collect(),
+    ValidationReport {
+        errors: find_duplicates(&vms).into_iter().chain(find_cycle(&vms)).collect(),
         warnings: plain_passwords(&vms),
     }
 }
 
 /// Addresses and numbers that only one VM can have.
-fn given_twice(vms: &[&CreateVmRequest]) -> Vec<Finding> {
+fn find_duplicates(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
     let mut known: BTreeMap<String, &str> = BTreeMap::new();
     let mut findings = Vec::new();
     for (index, vm) in vms.iter().enumerate() {
@@ -63,7 +63,7 @@ fn given_twice(vms: &[&CreateVmRequest]) -> Vec<Finding> {
 }
 
 /// VMs that wait for each other would never start.
-fn circle(vms: &[&CreateVmRequest]) -> Option<Finding> {
+fn find_cycle(vms: &[&CreateVmRequest]) -> Option<FieldIssue> {
     let mut left: Vec<usize> = (0..vms.len()).collect();
     let next = |from: usize, left: &[usize]| {
         let mut needed = vms[from].depends_on.iter();
@@ -77,11 +77,11 @@ fn circle(vms: &[&CreateVmRequest]) -> Option<Finding> {
         }
         left = waiting;
     }
-    let mut way = vec![*left.first()?];
+    let mut path = vec![*left.first()?];
     loop {
-        let after = next(*way.last()?, &left)?;
-        if let Some(begin) = way.iter().position(|vm| *vm == after) {
-            let names = way[begin..].iter().chain([&after]).map(|vm| vms[*vm].name.as_str());
+        let after = next(*path.last()?, &left)?;
+        if let Some(begin) = path.iter().position(|vm| *vm == after) {
+            let names = path[begin..].iter().chain([&after]).map(|vm| vms[*vm].name.as_str());
             let names: Vec<&str> = names.collect();
             let problem = format!(
                 "forms a dependency cycle: {}; none of these VMs could start",
@@ -89,11 +89,11 @@ fn circle(vms: &[&CreateVmRequest]) -> Option<Finding> {
             );
             return Some((format!("vms[{after}].depends_on"), problem));
         }
-        way.push(after);
+        path.push(after);
     }
 }
 
-fn plain_passwords(vms: &[&CreateVmRequest]) -> Vec<Finding> {
+fn plain_passwords(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
     let mut findings = Vec::new();
     for (index, vm) in vms.iter().enumerate() {
         let user_data = vm

@@ -3,12 +3,12 @@
 
 use std::fmt;
 
-use crate::fields::{Described, Node, chosen, descriptor, node_of};
-use crate::parse::show_size_mb;
+use crate::fields::{ApiMessage, Node, descriptor, explicit_fields, to_node};
+use crate::parse::format_size_mb;
 use crate::show::printable;
 
 /// Longer texts, such as scripts, are not shown.
-const LONGEST_TEXT: usize = 60;
+const MAX_TEXT_LEN: usize = 60;
 
 pub struct Difference {
     /// Its path, as the server has it.
@@ -25,12 +25,12 @@ impl fmt::Display for Difference {
 /// A value that is not the default, with its path in a file.
 struct Leaf {
     field: String,
-    content: Content,
+    content: LeafContent,
     /// The disk or network card that it belongs to.
     device: Option<String>,
 }
 
-enum Content {
+enum LeafContent {
     Value(Node),
     /// A whole disk, drive or network card, in short.
     Device(String),
@@ -39,27 +39,27 @@ enum Content {
 }
 
 /// Everything that a new object has, except what `without` names.
-pub fn contents<M: Described>(message: &M, without: &[&str]) -> Vec<String> {
+pub fn contents<M: ApiMessage>(message: &M, without: &[&str]) -> Vec<String> {
     let leaves = leaves_of(Some(message)).into_iter();
     let leaves = leaves.filter(|leaf| leaf.device.is_none() && !without.contains(&leaf.field.as_str()));
     let text = |leaf: Leaf| format!("{}: {}", label(&leaf.field), leaf.text());
     leaves.map(text).collect()
 }
 
-pub fn differences<M: Described>(before: Option<&M>, after: Option<&M>) -> Vec<Difference> {
+pub fn differences<M: ApiMessage>(before: Option<&M>, after: Option<&M>) -> Vec<Difference> {
     let (before, after) = (leaves_of(before), leaves_of(after));
     let has = |leaves: &[Leaf], field: &str| leaves.iter().any(|leaf| leaf.field == field);
     let removed = before.iter().filter(|leaf| !has(&after, &leaf.field));
     // The others are told with their device.
-    let is_told = |leaf: &&Leaf| {
+    let is_reported = |leaf: &&Leaf| {
         let device = leaf.device.as_ref();
         device.is_none_or(|device| has(&before, device) && has(&after, device))
     };
-    let differences = after.iter().chain(removed).filter(is_told).filter_map(|leaf| {
+    let differences = after.iter().chain(removed).filter(is_reported).filter_map(|leaf| {
         let find = |leaves: &[Leaf]| leaves.iter().position(|known| known.field == leaf.field);
         let before = find(&before).map(|at| &before[at]);
         let after = find(&after).map(|at| &after[at]);
-        let text = change(before, after)?;
+        let text = describe_change(before, after)?;
         let field = leaf.field.clone();
         Some(Difference { field, text })
     });
@@ -67,13 +67,13 @@ pub fn differences<M: Described>(before: Option<&M>, after: Option<&M>) -> Vec<D
 }
 
 /// What is said about a field that has changed.
-fn change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String> {
+fn describe_change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String> {
     match (before.map(|leaf| &leaf.content), after.map(|leaf| &leaf.content)) {
-        (Some(Content::Device(_)), Some(Content::Device(_))) => None,
-        (Some(Content::Device(gone)), _) => Some(format!("- {gone}")),
-        (_, Some(Content::Device(new))) => Some(format!("+ {new}")),
-        (Some(Content::Value(old)), Some(Content::Value(new))) if old == new => None,
-        (Some(Content::Entries(_)), _) | (_, Some(Content::Entries(_))) => {
+        (Some(LeafContent::Device(_)), Some(LeafContent::Device(_))) => None,
+        (Some(LeafContent::Device(gone)), _) => Some(format!("- {gone}")),
+        (_, Some(LeafContent::Device(new))) => Some(format!("+ {new}")),
+        (Some(LeafContent::Value(old)), Some(LeafContent::Value(new))) if old == new => None,
+        (Some(LeafContent::Entries(_)), _) | (_, Some(LeafContent::Entries(_))) => {
             let (old, new) = (entries(before), entries(after));
             let gone = old.iter().filter(|entry| !new.contains(entry));
             let added = new.iter().filter(|entry| !old.contains(entry));
@@ -95,7 +95,7 @@ fn change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String> {
 
 fn entries(leaf: Option<&Leaf>) -> &[String] {
     match leaf.map(|leaf| &leaf.content) {
-        Some(Content::Entries(entries)) => entries,
+        Some(LeafContent::Entries(entries)) => entries,
         _ => &[],
     }
 }
@@ -103,9 +103,9 @@ fn entries(leaf: Option<&Leaf>) -> &[String] {
 impl Leaf {
     fn text(&self) -> String {
         match &self.content {
-            Content::Value(node) => shown(node, &self.field),
-            Content::Device(text) => text.clone(),
-            Content::Entries(entries) => entries.join(", "),
+            LeafContent::Value(node) => format_value(node, &self.field),
+            LeafContent::Device(text) => text.clone(),
+            LeafContent::Entries(entries) => entries.join(", "),
         }
     }
 }
@@ -119,10 +119,10 @@ fn label(field: &str) -> &str {
     }
 }
 
-fn leaves_of<M: Described>(message: Option<&M>) -> Vec<Leaf> {
+fn leaves_of<M: ApiMessage>(message: Option<&M>) -> Vec<Leaf> {
     let mut leaves = Vec::new();
     if let (Some(message), Some(descriptor)) = (message, descriptor(M::NAME)) {
-        collect(&chosen(&node_of(message), &descriptor), "", &mut leaves);
+        collect(&explicit_fields(&to_node(message), &descriptor), "", &mut leaves);
     }
     leaves
 }
@@ -147,9 +147,9 @@ fn collect(node: &Node, path: &str, leaves: &mut Vec<Leaf>) {
             return;
         }
         Node::Sequence(items) if items.iter().any(Node::is_mapping) => {
-            Content::Entries(items.iter().map(|item| entry_text(item, path)).collect())
+            LeafContent::Entries(items.iter().map(|item| entry_text(item, path)).collect())
         }
-        _ => Content::Value(node.clone()),
+        _ => LeafContent::Value(node.clone()),
     };
     leaves.push(Leaf {
         field: printable(path),
@@ -165,7 +165,7 @@ fn collect_device(device: &Node, path: &str, leaves: &mut Vec<Leaf>) {
     let path = printable(path);
     leaves.push(Leaf {
         field: path.clone(),
-        content: Content::Device(device_text(&inner)),
+        content: LeafContent::Device(device_text(&inner)),
         device: None,
     });
     leaves.extend(inner.into_iter().map(|leaf| Leaf {
@@ -177,7 +177,7 @@ fn collect_device(device: &Node, path: &str, leaves: &mut Vec<Leaf>) {
 
 /// `10G, from debian-12`, or `network private`.
 fn device_text(fields: &[Leaf]) -> String {
-    let told = fields.iter().filter_map(|leaf| {
+    let parts = fields.iter().filter_map(|leaf| {
         let value = leaf.text();
         Some(match leaf.field.as_str() {
             "size_mb" => (0, value),
@@ -192,12 +192,12 @@ fn device_text(fields: &[Leaf]) -> String {
             field => (3, format!("{field} {value}")),
         })
     });
-    let mut told: Vec<(u8, String)> = told.collect();
-    told.sort_by_key(|(place, _)| *place);
-    let told: Vec<String> = told.into_iter().map(|(_, text)| text).collect();
-    match told.is_empty() {
+    let mut parts: Vec<(u8, String)> = parts.collect();
+    parts.sort_by_key(|(rank, _)| *rank);
+    let parts: Vec<String> = parts.into_iter().map(|(_, text)| text).collect();
+    match parts.is_empty() {
         true => "(empty)".to_owned(),
-        false => told.join(", "),
+        false => parts.join(", "),
     }
 }
 
@@ -216,22 +216,22 @@ fn entry_text(entry: &Node, path: &str) -> String {
     }
 }
 
-fn shown(node: &Node, path: &str) -> String {
+fn format_value(node: &Node, path: &str) -> String {
     match node {
         Node::Number(number) => match number.as_u64() {
-            Some(mb) if path.ends_with("_mb") => show_size_mb(mb),
+            Some(mb) if path.ends_with("_mb") => format_size_mb(mb),
             _ => number.to_string(),
         },
         // A key ends with the name of its owner.
         Node::String(key) if path.ends_with("ssh_keys") && key.split_whitespace().count() > 2 => {
             printable(key.split_whitespace().next_back().unwrap_or_default())
         }
-        Node::String(text) if text.contains('\n') || text.len() > LONGEST_TEXT => {
+        Node::String(text) if text.contains('\n') || text.len() > MAX_TEXT_LEN => {
             format!("({} characters)", text.chars().count())
         }
         Node::String(text) => printable(text),
         Node::Sequence(items) => {
-            let items: Vec<String> = items.iter().map(|item| shown(item, path)).collect();
+            let items: Vec<String> = items.iter().map(|item| format_value(item, path)).collect();
             format!("[{}]", items.join(", "))
         }
         Node::Bool(value) => value.to_string(),

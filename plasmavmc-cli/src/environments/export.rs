@@ -8,12 +8,12 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_types::ImageDigest;
 
-use super::read::{NAMED, REPORTED};
-use super::usual::without_usual;
+use super::defaults::strip_defaults;
+use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Described, Mapping, Node, chosen, descriptor, node_of};
-use crate::parse::{format_of_file, show_size_mb};
+use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, to_node};
+use crate::parse::{format_of_file, format_size_mb};
 use crate::show::{print, printable};
 use crate::vms::all_vms;
 
@@ -21,44 +21,47 @@ const KINDS: [&str; 3] = ["vm", "network", "image"];
 const NO_SCRIPTS: &str = "scripts omitted: the cluster does not store their contents";
 
 pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
-    let mut wanted = Wanted::read(objects).map_err(Failure::Usage)?;
+    let mut requested = ExportFilter::read(objects).map_err(Failure::Usage)?;
     let client = &context.client;
     let images = client
-        .ask("list images", ListImagesRequest { stale: false })
+        .call("list images", ListImagesRequest { stale: false })
         .await?
         .images;
-    let offers = client.ask("list images", ListOffersRequest {}).await?.offers;
+    let offers = client.call("list images", ListOffersRequest {}).await?.offers;
     let networks = client
-        .ask("list networks", ListNetworksRequest { stale: false })
+        .call("list networks", ListNetworksRequest { stale: false })
         .await?;
     let vms = all_vms(context, ListVmsRequest::default()).await?;
     let is_offered = |image: &Image| offers.iter().any(|offer| offer.name == image.name);
-    let mut file = Exported::default();
-    for image in images.iter().filter(|image| wanted.takes("image", &image.name)) {
+    let mut file = ExportFile::default();
+    for image in images.iter().filter(|image| requested.take_match("image", &image.name)) {
         file.add_image(image, is_offered(image));
     }
     for network in networks
         .networks
         .iter()
-        .filter(|network| wanted.takes("network", &network.name))
+        .filter(|network| requested.take_match("network", &network.name))
     {
         file.networks
             .insert(network.name.as_str().into(), network_node(network));
     }
     let names: BTreeMap<&str, &str> = vms.iter().map(|vm| (vm.id.as_str(), vm.name.as_str())).collect();
-    for vm in vms.iter().filter(|vm| !vm.deleting && wanted.takes("vm", &vm.name)) {
+    for vm in vms
+        .iter()
+        .filter(|vm| !vm.deleting && requested.take_match("vm", &vm.name))
+    {
         file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
     }
-    match wanted.left() {
+    match requested.first_missing() {
         Some(missing) => Err(Failure::Usage(format!("{missing} not found"))),
-        None => print(&file.written()),
+        None => print(&file.into_yaml()),
     }
 }
 
 /// Which objects to print: all, or those that were named and have not been found yet.
-struct Wanted(Option<Vec<(String, String)>>);
+struct ExportFilter(Option<Vec<(String, String)>>);
 
-impl Wanted {
+impl ExportFilter {
     fn read(objects: &[String]) -> Result<Self, String> {
         let mut named = Vec::new();
         for pair in objects.chunks(2) {
@@ -76,23 +79,23 @@ impl Wanted {
         Ok(Self((!named.is_empty()).then_some(named)))
     }
 
-    fn takes(&mut self, kind: &str, name: &str) -> bool {
+    fn take_match(&mut self, kind: &str, name: &str) -> bool {
         let Some(left) = &mut self.0 else {
             return true;
         };
         let before = left.len();
-        left.retain(|(known, wanted)| known != kind || wanted != name);
+        left.retain(|(known, requested)| known != kind || requested != name);
         left.len() < before
     }
 
-    fn left(self) -> Option<String> {
+    fn first_missing(self) -> Option<String> {
         let (kind, name) = self.0?.into_iter().next()?;
         Some(format!("{kind} {name}"))
     }
 }
 
 #[derive(Debug, Default)]
-struct Exported {
+struct ExportFile {
     /// What cannot be declared.
     remarks: Vec<String>,
     images: Mapping,
@@ -100,7 +103,7 @@ struct Exported {
     vms: Mapping,
 }
 
-impl Exported {
+impl ExportFile {
     fn add_image(&mut self, image: &Image, is_offered: bool) {
         let mut fields = Mapping::new();
         // Limited users do not see the source.
@@ -127,7 +130,7 @@ impl Exported {
         self.images.insert(image.name.as_str().into(), Node::Mapping(fields));
     }
 
-    fn written(mut self) -> String {
+    fn into_yaml(mut self) -> String {
         if !self.vms.is_empty() {
             self.remarks.push(NO_SCRIPTS.to_owned());
         }
@@ -146,7 +149,7 @@ fn network_node(network: &Network) -> Node {
     fields.retain(|name, _| {
         !name
             .as_str()
-            .is_some_and(|name| name == "name" || REPORTED.contains(&name))
+            .is_some_and(|name| name == "name" || OUTPUT_ONLY_FIELDS.contains(&name))
     });
     Node::Mapping(fields)
 }
@@ -154,7 +157,7 @@ fn network_node(network: &Network) -> Node {
 /// `names` has the name of each VM by its id, as specifications refer to others by id.
 fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
     let mut spec = vm.spec.clone().unwrap_or_default();
-    name_others(&mut spec, names);
+    resolve_vm_names(&mut spec, names);
     let has_image = spec.disks.iter().any(|disk| !disk.image.is_empty());
     let has_disc = spec.cdroms.iter().any(|drive| !drive.iso.is_empty());
     for drive in spec.cdroms.iter_mut().filter(|drive| !drive.iso.is_empty()) {
@@ -176,7 +179,7 @@ fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
         card.mac.clear();
         card.address.clear();
     }
-    let mut fields = declared_fields(&without_usual(&spec), &vm.name);
+    let mut fields = declared_fields(&strip_defaults(&spec), &vm.name);
     // Without these words, such a VM would get a card and a user.
     if (has_image || has_disc) && spec.nics.is_empty() {
         fields.insert("nics".into(), Node::Mapping(Mapping::new()));
@@ -191,10 +194,10 @@ fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
 }
 
 /// The fields that a file has below the name of a VM or of something that belongs to it. `vm` is the name of the VM.
-pub fn declared_fields<M: Described>(message: &M, vm: &str) -> Mapping {
+pub fn declared_fields<M: ApiMessage>(message: &M, vm: &str) -> Mapping {
     let mut fields = fields_of(message);
     fields.shift_remove("name");
-    for list in NAMED {
+    for list in NAMED_LISTS {
         if let Some(Node::Sequence(items)) = fields.get(list) {
             let named = by_name(items, vm);
             fields.insert(list.into(), named);
@@ -203,7 +206,7 @@ pub fn declared_fields<M: Described>(message: &M, vm: &str) -> Mapping {
     fields
 }
 
-fn name_others(spec: &mut VmSpec, names: &BTreeMap<&str, &str>) {
+fn resolve_vm_names(spec: &mut VmSpec, names: &BTreeMap<&str, &str>) {
     let name = |id: &mut String| {
         if let Some(name) = names.get(id.as_str()) {
             *id = (*name).to_owned();
@@ -222,12 +225,13 @@ fn by_name(items: &[Node], vm: &str) -> Node {
         let mut fields = item.as_mapping()?.clone();
         let name = fields.shift_remove("name")?;
         // The place that a disk has if a file names none.
-        let usual = format!("{vm}-{}", name.as_str()?);
+        let default_volume = format!("{vm}-{}", name.as_str()?);
         let volume = fields.get("location").and_then(|location| location.get("volume"));
-        let is_usual = volume.is_some_and(|volume| {
-            volume.get("pool") == Some(&"default".into()) && volume.get("volume") == Some(&usual.as_str().into())
+        let is_default = volume.is_some_and(|volume| {
+            volume.get("pool") == Some(&"default".into())
+                && volume.get("volume") == Some(&default_volume.as_str().into())
         });
-        if is_usual {
+        if is_default {
             fields.shift_remove("location");
         }
         Some((name, Node::Mapping(fields)))
@@ -235,8 +239,8 @@ fn by_name(items: &[Node], vm: &str) -> Node {
     Node::Mapping(named.collect())
 }
 
-fn fields_of<M: Described>(message: &M) -> Mapping {
-    let chosen = descriptor(M::NAME).map(|of| chosen(&node_of(message), &of));
+fn fields_of<M: ApiMessage>(message: &M) -> Mapping {
+    let chosen = descriptor(M::NAME).map(|of| explicit_fields(&to_node(message), &of));
     match chosen.map(with_units) {
         Some(Node::Mapping(fields)) => fields,
         _ => Mapping::new(),
@@ -250,7 +254,7 @@ fn with_units(node: Node) -> Node {
             let fields = fields.into_iter().map(|(name, value)| {
                 let is_size = name.as_str().is_some_and(|name| name.ends_with("_mb"));
                 let value = match value.as_u64().filter(|_| is_size) {
-                    Some(mb) => show_size_mb(mb).into(),
+                    Some(mb) => format_size_mb(mb).into(),
                     None => with_units(value),
                 };
                 (name, value)
@@ -272,8 +276,8 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::environments::files::Source;
-    use crate::environments::read::declared;
+    use crate::environments::files::ParsedFiles;
+    use crate::environments::read::parse_environment;
     use crate::environments::tree::parse;
 
     fn web() -> VmSpec {
@@ -352,18 +356,18 @@ mod tests {
 
     fn exported(vm: &Vm) -> String {
         let names = BTreeMap::from([("id-db", "db")]);
-        let mut file = Exported::default();
+        let mut file = ExportFile::default();
         file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
-        file.written()
+        file.into_yaml()
     }
 
     fn read_back(text: &str) -> CreateVmRequest {
-        let source = Source {
+        let source = ParsedFiles {
             documents: parse(&"a.yaml".into(), text, &|_| Err(String::new())).unwrap(),
-            mistakes: Vec::new(),
-            usual_name: Some("a".to_owned()),
+            errors: Vec::new(),
+            default_name: Some("a".to_owned()),
         };
-        let mut declared = declared(source).unwrap().environment;
+        let mut declared = parse_environment(source).unwrap().environment;
         declared.vms.remove(0).vm.unwrap()
     }
 
@@ -377,7 +381,7 @@ mod tests {
         for spec in [web(), without_guest] {
             let text = exported(&stored(spec.clone()));
             let vm = read_back(&text);
-            let wanted = CreateVmRequest {
+            let requested = CreateVmRequest {
                 name: spec.name,
                 vcpus: spec.vcpus,
                 memory_mb: spec.memory_mb,
@@ -391,7 +395,7 @@ mod tests {
                 cloud_init: spec.cloud_init,
                 ..CreateVmRequest::default()
             };
-            assert_eq!(vm, wanted, "{text}");
+            assert_eq!(vm, requested, "{text}");
         }
     }
 
@@ -416,10 +420,10 @@ mod tests {
             ..Vm::default()
         };
         let text = exported(&vm);
-        for usual in [
+        for default_volume in [
             "queues", "rng", "balloon", "aio", "discard", "machine", "sockets", "priority", "tries",
         ] {
-            assert!(!text.contains(usual), "{usual}: {text}");
+            assert!(!text.contains(default_volume), "{default_volume}: {text}");
         }
         let request = read_back(&text);
         let again = VmSpec::decode(request.encode_to_vec().as_slice()).unwrap();
@@ -444,7 +448,7 @@ mod tests {
             source: source.to_owned(),
             ..Image::default()
         };
-        let mut file = Exported::default();
+        let mut file = ExportFile::default();
         file.add_image(&image("debian-12", "https://x/debian.qcow2"), true);
         file.add_image(&image("mine", "https://nas/mine.qcow2"), false);
         file.add_image(&image("noble", "https://nas/noble.img"), false);
@@ -459,17 +463,17 @@ images:
     url: https://nas/noble.img
     format: qcow2
 ";
-        assert_eq!(file.written(), expected);
+        assert_eq!(file.into_yaml(), expected);
     }
 
     #[test]
     fn objects_are_named_by_kind_and_name() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let mut wanted = Wanted::read(&words("vm web network lan")).unwrap();
-        assert!(wanted.takes("vm", "web") && !wanted.takes("vm", "db"));
-        assert_eq!(wanted.left().as_deref(), Some("network lan"));
+        let mut requested = ExportFilter::read(&words("vm web network lan")).unwrap();
+        assert!(requested.take_match("vm", "web") && !requested.take_match("vm", "db"));
+        assert_eq!(requested.first_missing().as_deref(), Some("network lan"));
         for wrong in ["web", "vm", "host h1", "vm web lan"] {
-            assert!(Wanted::read(&words(wrong)).is_err(), "{wrong}");
+            assert!(ExportFilter::read(&words(wrong)).is_err(), "{wrong}");
         }
     }
 }

@@ -3,26 +3,26 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::tree::{Mistake, Place, Tree, parse};
+use super::tree::{SourceError, SourceLocation, YamlTree, parse};
 use crate::failure::Failure;
 use crate::vms::read_text;
 
-const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const STDIN: &str = "-";
 
 /// What all files say, and the name that the environment has if none of them names it.
 #[derive(Debug)]
-pub struct Source {
-    pub documents: Vec<Tree>,
-    pub mistakes: Vec<Mistake>,
-    pub usual_name: Option<String>,
+pub struct ParsedFiles {
+    pub documents: Vec<YamlTree>,
+    pub errors: Vec<SourceError>,
+    pub default_name: Option<String>,
 }
 
-pub fn read_all(given: &[PathBuf]) -> Result<Source, Failure> {
-    let mut source = Source {
+pub fn read_all(given: &[PathBuf]) -> Result<ParsedFiles, Failure> {
+    let mut source = ParsedFiles {
         documents: Vec::new(),
-        mistakes: Vec::new(),
-        usual_name: match given {
+        errors: Vec::new(),
+        default_name: match given {
             [one] => name_for(one),
             _ => None,
         },
@@ -35,7 +35,7 @@ pub fn read_all(given: &[PathBuf]) -> Result<Source, Failure> {
     Ok(source)
 }
 
-fn read_one(path: &Path, source: &mut Source) -> Result<(), Failure> {
+fn read_one(path: &Path, source: &mut ParsedFiles) -> Result<(), Failure> {
     let text = read_text(path)?;
     let name: Arc<str> = match path == Path::new(STDIN) {
         true => Arc::from("standard input"),
@@ -43,10 +43,10 @@ fn read_one(path: &Path, source: &mut Source) -> Result<(), Failure> {
     };
     let directory = path.parent().unwrap_or(Path::new(""));
     let included = |file: &str| {
-        let meant = directory.join(file);
-        match file.is_empty() || meant == Path::new(STDIN) {
+        let included_path = directory.join(file);
+        match file.is_empty() || included_path == Path::new(STDIN) {
             true => Err("!file requires a path relative to this file".to_owned()),
-            false => read_text(&meant).map_err(|failure| failure.to_string()),
+            false => read_text(&included_path).map_err(|failure| failure.to_string()),
         }
     };
     match parse(&name, &text, &included) {
@@ -57,14 +57,14 @@ fn read_one(path: &Path, source: &mut Source) -> Result<(), Failure> {
                 .documents
                 .extend(documents.into_iter().filter(|tree| !tree.is_null()));
             if source.documents.len() == before {
-                source.mistakes.push(Mistake {
-                    at: Place { file: name, line: 1 },
+                source.errors.push(SourceError {
+                    at: SourceLocation { file: name, line: 1 },
                     field: String::new(),
                     problem: "the file is empty; add a section such as vms: {web: {...}}".to_owned(),
                 });
             }
         }
-        Err(mistakes) => source.mistakes.extend(mistakes),
+        Err(mistakes) => source.errors.extend(mistakes),
     }
     Ok(())
 }
@@ -81,11 +81,11 @@ fn files_in(path: &Path) -> Result<Vec<PathBuf>, Failure> {
         let entry = entry.map_err(failed)?;
         let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
         let file = entry.path();
-        let ending = file
+        let extension = file
             .extension()
-            .map(|ending| ending.to_string_lossy().to_ascii_lowercase());
-        let is_meant = ending.is_some_and(|ending| ENDINGS.contains(&ending.as_str()));
-        if is_meant && !is_hidden && file.is_file() {
+            .map(|extension| extension.to_string_lossy().to_ascii_lowercase());
+        let is_supported = extension.is_some_and(|extension| EXTENSIONS.contains(&extension.as_str()));
+        if is_supported && !is_hidden && file.is_file() {
             files.push(file);
         }
     }
@@ -141,14 +141,14 @@ mod tests {
         let source = read_all(std::slice::from_ref(&folder)).unwrap();
         let has = |name: &str| source.documents.iter().position(|tree| tree.get(name).is_some());
         assert_eq!([has("a"), has("b"), has("c")], [Some(0), Some(1), Some(2)]);
-        assert_eq!(source.documents[1].get("b").and_then(Tree::text), Some("hello"));
-        assert_eq!((source.documents.len(), source.mistakes.len()), (3, 0));
-        assert_eq!(source.usual_name.as_deref(), Some("my-shop"));
+        assert_eq!(source.documents[1].get("b").and_then(YamlTree::text), Some("hello"));
+        assert_eq!((source.documents.len(), source.errors.len()), (3, 0));
+        assert_eq!(source.default_name.as_deref(), Some("my-shop"));
         let current = parent.path().join("current");
         std::os::unix::fs::symlink(&folder, &current).unwrap();
         assert_eq!(name_for(&current).as_deref(), Some("current"));
         let both = read_all(&[folder.join("a.json"), folder.join("b.yml")]).unwrap();
-        assert_eq!(both.usual_name, None);
+        assert_eq!(both.default_name, None);
     }
 
     #[test]
@@ -161,9 +161,9 @@ mod tests {
         let file = folder.path().join("a.yaml");
         std::fs::write(&file, "# only a comment\n").unwrap();
         let source = read_all(std::slice::from_ref(&file)).unwrap();
-        assert!(source.mistakes[0].to_string().contains("a.yaml:1: the file is empty"));
+        assert!(source.errors[0].to_string().contains("a.yaml:1: the file is empty"));
         std::fs::write(&file, "a: !file none.sh\n").unwrap();
         let source = read_all(&[file]).unwrap();
-        assert!(source.mistakes[0].to_string().contains("cannot read"));
+        assert!(source.errors[0].to_string().contains("cannot read"));
     }
 }

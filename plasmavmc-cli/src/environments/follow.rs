@@ -13,18 +13,18 @@ use serde::Serialize;
 
 use super::plan::title;
 use crate::args::Form;
-use crate::client::may_go_on;
+use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::show::{Screen, printable};
+use crate::show::{Printer, printable};
 
 /// For whoever sets no --timeout. Images and scripts of many VMs can take hours.
-const LONGEST: Duration = Duration::from_secs(12 * 3600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 const TICK: Duration = Duration::from_millis(120);
 
 /// How one change ended.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Outcome {
+pub struct ChangeOutcome {
     pub kind: String,
     pub name: String,
     /// `create`, `update` and so on, as in the plan.
@@ -37,15 +37,15 @@ pub struct Outcome {
 }
 
 /// Sends the request, and follows the changes. Also returns how far each of them is if some have failed.
-pub async fn carry_out(
+pub async fn apply_and_follow(
     context: &Context,
     name: &str,
     changes: &[PlannedChange],
     request: ApplyEnvironmentRequest,
-) -> (Vec<Outcome>, Result<(), Failure>) {
+) -> (Vec<ChangeOutcome>, Result<(), Failure>) {
     let begun = Instant::now();
-    let limit = context.timeout.unwrap_or(LONGEST);
-    let mut work = Work::new(name, changes, &context.screen);
+    let limit = context.timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let mut work = ApplyProgress::new(name, changes, &context.screen);
     let ended = tokio::select! {
         ended = tokio::time::timeout(limit, watch(context, &mut work, request)) => ended.ok(),
         _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
@@ -61,7 +61,7 @@ pub async fn carry_out(
         }),
         Some(Err(Failure::Interrupted { operation })) => {
             let hint = "if the operation has started, it continues in the cluster: see plasmavmc op list";
-            context.screen.note(hint);
+            context.screen.print_note(hint);
             Err(Failure::Interrupted { operation })
         }
         Some(ended) => ended,
@@ -69,39 +69,39 @@ pub async fn carry_out(
     (work.outcomes, ended)
 }
 
-async fn watch(context: &Context, work: &mut Work, request: ApplyEnvironmentRequest) -> Result<(), Failure> {
-    let doing = format!("apply environment {}", work.name);
-    let mut stream = context.client.follow(&doing, request).await?;
+async fn watch(context: &Context, work: &mut ApplyProgress, request: ApplyEnvironmentRequest) -> Result<(), Failure> {
+    let action = format!("apply environment {}", work.name);
+    let mut stream = context.client.open_stream(&action, request).await?;
     loop {
         match stream.message().await {
-            Ok(Some(message)) => work.take(message),
+            Ok(Some(message)) => work.handle_response(message),
             Ok(None) => return Ok(()),
-            Err(status) if may_go_on(&status) => {
+            Err(status) if is_retryable(&status) => {
                 let why = format!("{}; run the same command again to resume", status.message());
-                return Err(Failure::BrokeOff { doing, why });
+                return Err(Failure::StreamBroken { action, why });
             }
             // Also if a change has failed: then this is the last message.
-            Err(status) => return Err(Failure::refused(doing, &status)),
+            Err(status) => return Err(Failure::refused(action, &status)),
         }
     }
 }
 
 /// The changes, and how far they are.
-struct Work {
+struct ApplyProgress {
     name: String,
     operation: String,
     titles: Vec<String>,
-    outcomes: Vec<Outcome>,
-    lines: Lines,
+    outcomes: Vec<ChangeOutcome>,
+    lines: ProgressLines,
 }
 
-impl Work {
-    fn new(name: &str, changes: &[PlannedChange], screen: &Screen) -> Self {
-        let outcome = |change: &PlannedChange| Outcome {
+impl ApplyProgress {
+    fn new(name: &str, changes: &[PlannedChange], screen: &Printer) -> Self {
+        let outcome = |change: &PlannedChange| ChangeOutcome {
             kind: change.kind.clone(),
             name: change.name.clone(),
             action: change.action().as_str_name().to_ascii_lowercase(),
-            state: word(State::Waiting),
+            state: state_name(State::Waiting),
             text: String::new(),
             error: String::new(),
         };
@@ -110,11 +110,11 @@ impl Work {
             operation: String::new(),
             titles: changes.iter().map(title).collect(),
             outcomes: changes.iter().map(outcome).collect(),
-            lines: Lines::new(screen),
+            lines: ProgressLines::new(screen),
         }
     }
 
-    fn take(&mut self, message: ApplyEnvironmentResponse) {
+    fn handle_response(&mut self, message: ApplyEnvironmentResponse) {
         if !message.operation.is_empty() {
             self.operation = message.operation;
             return;
@@ -124,11 +124,11 @@ impl Work {
         let (Some(outcome), Some(title)) = (self.outcomes.get_mut(index), self.titles.get(index)) else {
             return;
         };
-        let is_news = outcome.state != word(state) || outcome.text != message.text;
-        if state == State::Unspecified || !is_news {
+        let has_changed = outcome.state != state_name(state) || outcome.text != message.text;
+        if state == State::Unspecified || !has_changed {
             return;
         }
-        outcome.state = word(state);
+        outcome.state = state_name(state);
         outcome.text = message.text;
         outcome.error = message.error.map(|error| error.message).unwrap_or_default();
         let text = match state {
@@ -163,27 +163,27 @@ impl Work {
     }
 }
 
-fn word(state: State) -> String {
+fn state_name(state: State) -> String {
     state.as_str_name().to_ascii_lowercase()
 }
 
 /// On a terminal one line for each change that is under way, otherwise a line for every step.
-struct Lines {
+struct ProgressLines {
     live: Option<MultiProgress>,
     running: BTreeMap<u32, ProgressBar>,
     /// What was printed last about each change.
-    said: BTreeMap<u32, String>,
-    speaks: bool,
+    last_printed: BTreeMap<u32, String>,
+    is_enabled: bool,
 }
 
-impl Lines {
-    fn new(screen: &Screen) -> Self {
-        let speaks = !screen.quiet && screen.form == Form::Table;
+impl ProgressLines {
+    fn new(screen: &Printer) -> Self {
+        let is_enabled = !screen.quiet && screen.format == Form::Table;
         Self {
-            live: (speaks && screen.is_live).then(MultiProgress::new),
+            live: (is_enabled && screen.is_terminal).then(MultiProgress::new),
             running: BTreeMap::new(),
-            said: BTreeMap::new(),
-            speaks,
+            last_printed: BTreeMap::new(),
+            is_enabled,
         }
     }
 
@@ -200,8 +200,8 @@ impl Lines {
             None => {
                 // A log needs no line for every percent.
                 let step = text.trim_end_matches(|c: char| c.is_ascii_digit() || c == '%');
-                if self.said.insert(change, step.to_owned()).as_deref() != Some(step) {
-                    self.say(&text);
+                if self.last_printed.insert(change, step.to_owned()).as_deref() != Some(step) {
+                    self.print(&text);
                 }
             }
         }
@@ -211,20 +211,20 @@ impl Lines {
         if let Some(line) = self.running.remove(&change) {
             line.finish_and_clear();
         }
-        self.say(text);
+        self.print(text);
     }
 
     /// If standard error is closed, nobody can be informed.
-    fn say(&self, text: &str) {
+    fn print(&self, text: &str) {
         let _ = match &self.live {
             Some(live) => live.println(text),
-            None if self.speaks => writeln!(std::io::stderr(), "{text}"),
+            None if self.is_enabled => writeln!(std::io::stderr(), "{text}"),
             None => Ok(()),
         };
     }
 }
 
-impl Drop for Lines {
+impl Drop for ProgressLines {
     fn drop(&mut self) {
         for line in self.running.values() {
             line.finish_and_clear();

@@ -6,6 +6,7 @@
 //! Must never: keep a state of its own, or change anything that the plan did not show.
 
 mod check;
+mod defaults;
 mod differences;
 mod export;
 mod files;
@@ -13,9 +14,8 @@ mod follow;
 mod plan;
 mod read;
 mod schema;
-mod spots;
+mod source_map;
 mod tree;
-mod usual;
 
 use std::path::PathBuf;
 
@@ -30,20 +30,20 @@ use tonic::Code;
 
 use crate::args::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand, Form};
 use crate::context::Context;
-use crate::failure::{Answer, Failure};
+use crate::failure::{ErrorResponse, Failure};
 use crate::show::{Table, age, print};
-use crate::vms::{confirm, is_asked, quoted_if_needed};
+use crate::vms::{confirm, is_interactive, shell_quote_if_needed};
 use plan::plan_text;
-use read::Declared;
-use spots::Spots;
-use tree::Mistake;
+use read::ParsedEnvironment;
+use source_map::SourceMap;
+use tree::SourceError;
 
 pub use export::{declared_fields, export};
 pub use schema::print_schema;
 
-const MOST_MISTAKES: usize = 20;
+const MAX_ERRORS: usize = 20;
 /// Servers accept requests of 1 MiB, and there is more in one than the environment.
-const MOST_BYTES: usize = 1000 * 1024;
+const MAX_ENVIRONMENT_BYTES: usize = 1000 * 1024;
 
 pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
     let declared = read_files(context, &args.source.files, args.prune)?;
@@ -54,9 +54,9 @@ pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
         force: args.force,
         ..PlanEnvironmentRequest::default()
     };
-    let plan = context.client.ask(&doing, request).await;
-    let plan = plan.map_err(|failure| in_files(failure, &declared.spots))?;
-    context.screen.one(&plan, || plan_text(&plan))?;
+    let plan = context.client.call(&doing, request).await;
+    let plan = plan.map_err(|failure| with_source_locations(failure, &declared.source_map))?;
+    context.screen.print_one(&plan, || plan_text(&plan))?;
     match plan.changes.len() {
         0 => Ok(()),
         count => Err(Failure::Differs(count)),
@@ -66,13 +66,13 @@ pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
 pub async fn apply(context: &Context, args: ApplyFilesArgs) -> Result<(), Failure> {
     let declared = read_files(context, &args.source.files, args.options.prune)?;
     let applied = apply_declared(context, declared.environment, &args.options).await;
-    applied.map_err(|failure| in_files(failure, &declared.spots))
+    applied.map_err(|failure| with_source_locations(failure, &declared.source_map))
 }
 
 /// What `apply` prints for programs.
 #[derive(Debug, Serialize)]
-struct Applied {
-    changes: Vec<follow::Outcome>,
+struct ApplyReport {
+    changes: Vec<follow::ChangeOutcome>,
     /// As in the plan.
     notes: Vec<String>,
 }
@@ -93,25 +93,25 @@ pub async fn apply_declared(
         delete_disks: options.delete_disks,
         force: options.force,
     };
-    let plan = context.client.ask(&doing, request.clone()).await?;
+    let plan = context.client.call(&doing, request.clone()).await?;
     let screen = &context.screen;
-    let is_for_people = screen.form == Form::Table;
-    if is_for_people {
+    let is_table = screen.format == Form::Table;
+    if is_table {
         print(&plan_text(&plan))?;
     }
     if plan.changes.is_empty() {
         let (changes, notes) = (Vec::new(), plan.notes);
-        return match is_for_people {
+        return match is_table {
             true => Ok(()),
-            false => screen.value(&Applied { changes, notes }, String::new),
+            false => screen.print_value(&ApplyReport { changes, notes }, String::new),
         };
     }
-    refuse_what_needs(&plan, &doing, &typed(std::env::args_os().skip(1)))?;
+    check_required_flags(&plan, &doing, &command_line(std::env::args_os().skip(1)))?;
     if needs_keys(request.environment.as_ref(), &plan) {
         warn_about_keys(context).await;
     }
     if !options.yes {
-        if !is_for_people || !is_asked() {
+        if !is_table || !is_interactive() {
             let problem = "nothing was changed: cannot prompt for confirmation; review the plan, then add \
                  --yes";
             return Err(Failure::Usage(problem.to_owned()));
@@ -127,10 +127,10 @@ pub async fn apply_declared(
         plan: Some(request),
         digest: plan.digest.clone(),
     };
-    let (changes, ended) = follow::carry_out(context, &name, &plan.changes, request).await;
-    let later = waiting_text(&plan);
+    let (changes, ended) = follow::apply_and_follow(context, &name, &plan.changes, request).await;
+    let later = pending_restart_text(&plan);
     let notes = plan.notes;
-    let applied = Applied { changes, notes };
+    let applied = ApplyReport { changes, notes };
     let done = || {
         format!(
             "environment {name} is up to date; changes made: {}{later}",
@@ -138,9 +138,9 @@ pub async fn apply_declared(
         )
     };
     match ended {
-        Ok(()) => screen.value(&applied, done),
-        Err(failure) if is_for_people => Err(failure),
-        Err(failure) => screen.value(&applied, String::new).and(Err(failure)),
+        Ok(()) => screen.print_value(&applied, done),
+        Err(failure) if is_table => Err(failure),
+        Err(failure) => screen.print_value(&applied, String::new).and(Err(failure)),
     }
 }
 
@@ -161,26 +161,27 @@ fn changed_vms(plan: &EnvironmentPlan) -> std::collections::BTreeSet<&str> {
 }
 
 /// The VM that a text declares.
-pub fn only_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
+pub fn parse_single_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
     let documents = tree::parse(&"the converted VM".into(), text, &|_| {
         Err("!file is not supported here".to_owned())
     });
     let declared = documents.and_then(|documents| {
-        read::declared(files::Source {
+        read::parse_environment(files::ParsedFiles {
             documents,
-            mistakes: Vec::new(),
-            usual_name: Some("import".to_owned()),
+            errors: Vec::new(),
+            default_name: Some("import".to_owned()),
         })
     });
-    let told = |mistakes: Vec<tree::Mistake>| mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-    let first = declared.map_err(told)?.environment.vms.pop();
+    let describe =
+        |errors: Vec<tree::SourceError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+    let first = declared.map_err(describe)?.environment.vms.pop();
     first
         .and_then(|declared| declared.vm)
         .ok_or_else(|| "no VM is declared".to_owned())
 }
 
 /// Names the VMs that have some of their changes only after their next start.
-fn waiting_text(plan: &EnvironmentPlan) -> String {
+fn pending_restart_text(plan: &EnvironmentPlan) -> String {
     let changes = plan.changes.iter();
     let waiting = changes.filter(|change| !change.at_next_start.is_empty() && !change.restarts);
     let names: Vec<&str> = waiting.map(|change| change.name.as_str()).collect();
@@ -190,16 +191,16 @@ fn waiting_text(plan: &EnvironmentPlan) -> String {
     }
 }
 
-fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Declared, Failure> {
+fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<ParsedEnvironment, Failure> {
     let source = files::read_all(files)?;
-    let declared = read::declared(source).map_err(|mistakes| Failure::Usage(mistakes_text(&mistakes)))?;
+    let declared = read::parse_environment(source).map_err(|errors| Failure::Usage(format_errors(&errors)))?;
     let size = declared.environment.encoded_len();
-    if size > MOST_BYTES {
+    if size > MAX_ENVIRONMENT_BYTES {
         return Err(Failure::Usage(format!(
             "the environment is {} KiB including embedded text, but the limit is {} KiB: split it \
              into several environments",
             size / 1024,
-            MOST_BYTES / 1024
+            MAX_ENVIRONMENT_BYTES / 1024
         )));
     }
     if prunes && !declared.is_named {
@@ -210,24 +211,24 @@ fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Decl
         )));
     }
     for warning in &declared.warnings {
-        context.screen.note(&format!("warning: {warning}"));
+        context.screen.print_note(&format!("warning: {warning}"));
     }
     Ok(declared)
 }
 
 /// Leads what a server says back to the lines of the files: each mistake is a line of its own.
-fn in_files(mut failure: Failure, spots: &Spots) -> Failure {
-    if let Failure::Answered { answer, .. } = &mut failure
+fn with_source_locations(mut failure: Failure, source_map: &SourceMap) -> Failure {
+    if let Failure::Rejected { answer, .. } = &mut failure
         && !answer.violations.is_empty()
     {
         let violations = answer.violations.iter();
-        let mut mistakes: Vec<_> = violations
-            .map(|(field, problem)| spots.mistake(field, problem))
+        let mut errors: Vec<_> = violations
+            .map(|(field, problem)| source_map.format_violation(field, problem))
             .collect();
-        mistakes.sort();
+        errors.sort();
         // The copies of a VM have the same.
-        mistakes.dedup();
-        let lines: Vec<String> = mistakes.into_iter().map(|(_, text)| text).collect();
+        errors.dedup();
+        let lines: Vec<String> = errors.into_iter().map(|(_, text)| text).collect();
         answer.message = match lines.as_slice() {
             [line] => line.clone(),
             _ => format!("found {} errors\n  {}", lines.len(), lines.join("\n  ")),
@@ -235,19 +236,19 @@ fn in_files(mut failure: Failure, spots: &Spots) -> Failure {
         answer.fields.clear();
         return failure;
     }
-    failure.reworded(|text| spots.located(text))
+    failure.reworded(|text| source_map.with_locations(text))
 }
 
-fn mistakes_text(mistakes: &[Mistake]) -> String {
-    let mut lines: Vec<String> = mistakes.iter().take(MOST_MISTAKES).map(ToString::to_string).collect();
-    if mistakes.len() > MOST_MISTAKES {
-        lines.push(format!("and {} more", mistakes.len() - MOST_MISTAKES));
+fn format_errors(errors: &[SourceError]) -> String {
+    let mut lines: Vec<String> = errors.iter().take(MAX_ERRORS).map(ToString::to_string).collect();
+    if errors.len() > MAX_ERRORS {
+        lines.push(format!("and {} more", errors.len() - MAX_ERRORS));
     }
     lines.join("\n  ")
 }
 
 /// Names the flag for everything that is only done if somebody asks for it.
-fn refuse_what_needs(plan: &EnvironmentPlan, doing: &str, command: &str) -> Result<(), Failure> {
+fn check_required_flags(plan: &EnvironmentPlan, doing: &str, command: &str) -> Result<(), Failure> {
     let mut reasons = Vec::new();
     let mut flags: Vec<String> = Vec::new();
     for change in plan.changes.iter().filter(|change| !change.needs.is_empty()) {
@@ -272,7 +273,7 @@ fn refuse_what_needs(plan: &EnvironmentPlan, doing: &str, command: &str) -> Resu
     } else {
         ""
     };
-    let answer = Answer {
+    let answer = ErrorResponse {
         code: Code::FailedPrecondition,
         message: format!("nothing was changed. {}", reasons.join("; ")),
         reason: String::new(),
@@ -281,15 +282,15 @@ fn refuse_what_needs(plan: &EnvironmentPlan, doing: &str, command: &str) -> Resu
         remedies: vec![format!("to allow it{warning}: {command} {}", flags.join(" "))],
         retry_after: None,
     };
-    Err(Failure::Answered {
-        doing: doing.to_owned(),
+    Err(Failure::Rejected {
+        action: doing.to_owned(),
         answer: Box::new(answer),
     })
 }
 
 /// The command as it was typed, so that it can be repeated with another flag.
-fn typed(words: impl Iterator<Item = std::ffi::OsString>) -> String {
-    let words = words.map(|word| quoted_if_needed(&word.to_string_lossy()));
+fn command_line(words: impl Iterator<Item = std::ffi::OsString>) -> String {
+    let words = words.map(|word| shell_quote_if_needed(&word.to_string_lossy()));
     let words: Vec<String> = std::iter::once("plasmavmc".to_owned()).chain(words).collect();
     words.join(" ")
 }
@@ -309,10 +310,10 @@ fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) ->
 }
 
 async fn warn_about_keys(context: &Context) {
-    let asked = context.client.ask("get the SSH keys", SetSshKeysRequest::default());
+    let response = context.client.call("get the SSH keys", SetSshKeysRequest::default());
     // Whoever may not ask is not warned.
-    if asked.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
-        context.screen.note(
+    if response.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
+        context.screen.print_note(
             "warning: you will not be able to log in to new VMs without ssh_keys, because the \
              cluster has no SSH keys either: plasmavmc cluster ssh-keys --add \
              ~/.ssh/id_ed25519.pub",
@@ -327,9 +328,9 @@ pub async fn run(context: &Context, command: EnvironmentCommand) -> Result<(), F
             let request = ForgetEnvironmentRequest { name: name.clone() };
             context
                 .client
-                .ask(&format!("forget environment {name}"), request)
+                .call(&format!("forget environment {name}"), request)
                 .await?;
-            context.screen.note(&format!(
+            context.screen.print_note(&format!(
                 "environment {name} is no longer tracked; its objects were not deleted"
             ));
             Ok(())
@@ -341,19 +342,19 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let screen = &context.screen;
     let answer = context
         .client
-        .ask("list environments", ListEnvironmentsRequest {})
+        .call("list environments", ListEnvironmentsRequest {})
         .await?;
     if answer.environments.is_empty() {
-        screen.note("no environments; create one with: plasmavmc apply -f FILE");
+        screen.print_note("no environments; create one with: plasmavmc apply -f FILE");
     }
-    screen.list(&answer.environments, || {
+    screen.print_list(&answer.environments, || {
         let mut table = Table::new(&["NAME", "APPLIED", "BY", "OBJECTS"]);
         for environment in &answer.environments {
             let objects = environment.objects.iter();
             let objects: Vec<String> = objects
                 .map(|object| format!("{}/{}", object.kind, object.name))
                 .collect();
-            table.row(vec![
+            table.add_row(vec![
                 environment.name.as_str().into(),
                 age(screen.now_ms, environment.applied_at_ms).into(),
                 environment.applied_by.as_str().into(),
@@ -362,7 +363,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         }
         match table.is_empty() {
             true => String::new(),
-            false => table.written(screen.colours),
+            false => table.render(screen.colours),
         }
     })
 }

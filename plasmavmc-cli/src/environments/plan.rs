@@ -3,9 +3,9 @@
 use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{EnvironmentPlan, PlannedChange, VmSpec};
 
+use super::defaults::strip_defaults;
 use super::differences::{Difference, contents, differences};
-use super::usual::without_usual;
-use crate::parse::show_size_mb;
+use crate::parse::format_size_mb;
 use crate::show::printable;
 
 pub fn plan_text(plan: &EnvironmentPlan) -> String {
@@ -68,7 +68,7 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
         Action::Run => return vec![format!("{}: {reason}", title(change))],
         _ => lines.push(format!("    {reason}")),
     }
-    let sparse = |spec: &Option<VmSpec>| spec.as_ref().map(without_usual);
+    let sparse = |spec: &Option<VmSpec>| spec.as_ref().map(strip_defaults);
     if change.action() == Action::Update || change.action() == Action::Rebuild {
         let vm = differences(sparse(&change.vm_before).as_ref(), sparse(&change.vm_after).as_ref());
         let is_known = |difference: &Difference| is_at_next_start(&difference.field, &change.at_next_start);
@@ -83,7 +83,7 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
         let network = differences(change.network_before.as_ref(), change.network_after.as_ref());
         lines.extend(network.iter().map(|difference| format!("    {difference}")));
     } else if let (Action::Create, Some(vm)) = (change.action(), sparse(&change.vm_after)) {
-        let memory = show_size_mb(vm.memory_mb);
+        let memory = format_size_mb(vm.memory_mb);
         lines.push(format!("    vcpus: {}, memory: {memory}", vm.vcpus));
         let others = contents(&vm, &["name", "vcpus", "memory_mb"]);
         lines.extend(others.iter().map(|content| format!("    {content}")));

@@ -7,23 +7,23 @@ use plasmavmc_proto::api::{CreateVmRequest, GuestScript, Network, PullImageReque
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use super::read::{NAMED, OF_CALLS, REPORTED};
+use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, REQUEST_ONLY_FIELDS};
 use crate::failure::Failure;
-use crate::fields::{Described, descriptor, words};
+use crate::fields::{ApiMessage, descriptor, enum_names};
 use crate::show::print;
 
-const SIZE: &str = r"^[0-9]+(\.[0-9]+)?[MGTmgt](iB|B)?$";
+const SIZE_PATTERN: &str = r"^[0-9]+(\.[0-9]+)?[MGTmgt](iB|B)?$";
 
 pub fn print_schema() -> Result<(), Failure> {
     print(&serde_json::to_string_pretty(&schema()).unwrap_or_default())
 }
 
 pub fn schema() -> Value {
-    let mut messages = Messages::default();
+    let mut messages = SchemaBuilder::default();
     let vm = messages.vm();
     let image = messages.named::<PullImageRequest>(&[]);
-    let network = messages.named::<Network>(&REPORTED);
-    messages.done.insert("Vm".to_owned(), vm);
+    let network = messages.named::<Network>(&OUTPUT_ONLY_FIELDS);
+    messages.definitions.insert("Vm".to_owned(), vm);
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "PlasmaVMC environment",
@@ -35,16 +35,16 @@ pub fn schema() -> Value {
             "environment": {"type": "string", "description": "The environment name (default: the name of the file or directory)."},
             "defaults": {"$ref": "#/$defs/Vm", "description": "Default values for all VMs in this file."},
             "templates": {"type": "object", "additionalProperties": {"$ref": "#/$defs/Vm"}},
-            "images": by_name(&image),
-            "networks": by_name(&network),
-            "vms": by_name(&json!({"$ref": "#/$defs/Vm"})),
+            "images": map_or_list(&image),
+            "networks": map_or_list(&network),
+            "vms": map_or_list(&json!({"$ref": "#/$defs/Vm"})),
         },
-        "$defs": messages.done,
+        "$defs": messages.definitions,
     })
 }
 
 /// A group by name. Lists are accepted, too, because the API prints them.
-fn by_name(entry: &Value) -> Value {
+fn map_or_list(entry: &Value) -> Value {
     json!({"anyOf": [
         {"type": "object", "additionalProperties": {"anyOf": [entry, {"type": "null"}]}},
         {"type": "array", "items": {"type": "object", "required": ["name"]}},
@@ -53,14 +53,14 @@ fn by_name(entry: &Value) -> Value {
 
 /// The messages that were described already.
 #[derive(Default)]
-struct Messages {
-    done: BTreeMap<String, Value>,
+struct SchemaBuilder {
+    definitions: BTreeMap<String, Value>,
 }
 
-impl Messages {
+impl SchemaBuilder {
     fn vm(&mut self) -> Value {
         let script = self.named::<GuestScript>(&[]);
-        let mut vm = self.named::<CreateVmRequest>(&OF_CALLS);
+        let mut vm = self.named::<CreateVmRequest>(&REQUEST_ONLY_FIELDS);
         let script = json!({"anyOf": [script, {"type": "string", "description": "The script."}]});
         let own = [
             (
@@ -71,7 +71,7 @@ impl Messages {
                 "count",
                 json!({"type": "integer", "minimum": 0, "description": "The number of VMs to create, named web-1, web-2 and so on."}),
             ),
-            ("scripts", by_name(&script)),
+            ("scripts", map_or_list(&script)),
         ];
         if let Some(properties) = vm.get_mut("properties").and_then(Value::as_object_mut) {
             properties.extend(own.map(|(name, value)| (name.to_owned(), value)));
@@ -80,7 +80,7 @@ impl Messages {
     }
 
     /// An entry of a group by name: its name may be repeated inside.
-    fn named<M: Described>(&mut self, without: &[&str]) -> Value {
+    fn named<M: ApiMessage>(&mut self, without: &[&str]) -> Value {
         match descriptor(M::NAME) {
             Some(message) => self.message(&message, without),
             None => json!({}),
@@ -106,7 +106,7 @@ impl Messages {
         }
         let value = self.value(field);
         match field.is_list() {
-            true if NAMED.contains(&field.name()) => by_name(&value),
+            true if NAMED_LISTS.contains(&field.name()) => map_or_list(&value),
             true if field.name() == "depends_on" => {
                 let name = json!({"type": ["string", "integer"], "description": "The name of a VM."});
                 json!({"type": "array", "items": {"anyOf": [value, name]}})
@@ -121,18 +121,18 @@ impl Messages {
         match field.kind() {
             Kind::Message(message) => {
                 let name = message.name().to_owned();
-                if !self.done.contains_key(&name) {
+                if !self.definitions.contains_key(&name) {
                     let described = self.message(&message, &[]);
-                    self.done.insert(name.clone(), described);
+                    self.definitions.insert(name.clone(), described);
                 }
                 json!({"$ref": format!("#/$defs/{name}")})
             }
-            Kind::Enum(of) => json!({"enum": words(&of)}),
+            Kind::Enum(of) => json!({"enum": enum_names(&of)}),
             Kind::Bool => json!({"type": "boolean"}),
             Kind::String => json!({"type": ["string", "integer"]}),
             _ if field.name().ends_with("_mb") => json!({"anyOf": [
                 {"type": "integer", "minimum": 0},
-                {"type": "string", "pattern": SIZE},
+                {"type": "string", "pattern": SIZE_PATTERN},
             ]}),
             _ => json!({"type": "integer", "minimum": 0}),
         }

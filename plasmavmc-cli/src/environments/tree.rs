@@ -9,22 +9,22 @@ use std::sync::Arc;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
-use crate::fields::{Node, kind};
+use crate::fields::{Node, describe_value};
 
 /// Far more than any file needs that describes VMs.
-const DEEPEST: usize = 50;
-const MOST_VALUES: usize = 200_000;
+const MAX_DEPTH: usize = 50;
+const MAX_VALUES: usize = 200_000;
 /// The longest text that can be a number.
-const LONGEST_NUMBER: usize = 40;
+const MAX_NUMBER_LEN: usize = 40;
 
 /// Where something is written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SourceLocation {
     pub file: Arc<str>,
     pub line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file, self.line)
     }
@@ -32,14 +32,14 @@ impl fmt::Display for Place {
 
 /// What is wrong with a file, and where.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistake {
-    pub at: Place,
+pub struct SourceError {
+    pub at: SourceLocation,
     /// The path of the field. Empty: it is about the whole file.
     pub field: String,
     pub problem: String,
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for SourceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let space = if self.field.is_empty() { "" } else { " " };
         write!(f, "{}: {}{space}{}", self.at, self.field, self.problem)
@@ -47,52 +47,52 @@ impl fmt::Display for Mistake {
 }
 
 #[derive(Debug, Clone)]
-pub struct Tree {
-    pub at: Place,
-    pub value: Value,
+pub struct YamlTree {
+    pub at: SourceLocation,
+    pub value: TreeValue,
 }
 
 #[derive(Debug, Clone)]
-pub enum Value {
+pub enum TreeValue {
     /// A text, a number, true, false or nothing.
     Leaf(Node),
-    List(Vec<Tree>),
-    Group(Vec<Entry>),
+    List(Vec<YamlTree>),
+    Map(Vec<TreeEntry>),
 }
 
 #[derive(Debug, Clone)]
-pub struct Entry {
+pub struct TreeEntry {
     pub name: String,
-    pub at: Place,
-    pub tree: Tree,
+    pub at: SourceLocation,
+    pub tree: YamlTree,
 }
 
-impl Tree {
+impl YamlTree {
     pub fn is_null(&self) -> bool {
-        matches!(self.value, Value::Leaf(Node::Null))
+        matches!(self.value, TreeValue::Leaf(Node::Null))
     }
 
     /// Whether it says as much as if it were left out.
     pub fn is_empty(&self) -> bool {
         match &self.value {
-            Value::Leaf(Node::String(text)) => text.is_empty(),
-            Value::Leaf(node) => matches!(node, Node::Null) || node.as_u64() == Some(0),
-            Value::List(items) => items.is_empty(),
-            Value::Group(entries) => entries.is_empty(),
+            TreeValue::Leaf(Node::String(text)) => text.is_empty(),
+            TreeValue::Leaf(node) => matches!(node, Node::Null) || node.as_u64() == Some(0),
+            TreeValue::List(items) => items.is_empty(),
+            TreeValue::Map(entries) => entries.is_empty(),
         }
     }
 
     pub fn text(&self) -> Option<&str> {
         match &self.value {
-            Value::Leaf(Node::String(text)) => Some(text),
+            TreeValue::Leaf(Node::String(text)) => Some(text),
             _ => None,
         }
     }
 
     /// The value of a field, if this is a group that has it.
-    pub fn get(&self, name: &str) -> Option<&Tree> {
+    pub fn get(&self, name: &str) -> Option<&YamlTree> {
         match &self.value {
-            Value::Group(entries) => entries.iter().find(|entry| entry.name == name).map(|entry| &entry.tree),
+            TreeValue::Map(entries) => entries.iter().find(|entry| entry.name == name).map(|entry| &entry.tree),
             _ => None,
         }
     }
@@ -100,17 +100,17 @@ impl Tree {
     /// What it is, for messages.
     pub fn kind(&self) -> String {
         match &self.value {
-            Value::Leaf(node) => kind(node),
-            Value::List(_) => "a list".to_owned(),
-            Value::Group(_) => "a group of fields".to_owned(),
+            TreeValue::Leaf(node) => describe_value(node),
+            TreeValue::List(_) => "a list".to_owned(),
+            TreeValue::Map(_) => "a group of fields".to_owned(),
         }
     }
 
     fn size(&self) -> usize {
         match &self.value {
-            Value::Leaf(_) => 1,
-            Value::List(items) => 1 + items.iter().map(Tree::size).sum::<usize>(),
-            Value::Group(entries) => 1 + entries.iter().map(|entry| entry.tree.size()).sum::<usize>(),
+            TreeValue::Leaf(_) => 1,
+            TreeValue::List(items) => 1 + items.iter().map(YamlTree::size).sum::<usize>(),
+            TreeValue::Map(entries) => 1 + entries.iter().map(|entry| entry.tree.size()).sum::<usize>(),
         }
     }
 }
@@ -120,99 +120,99 @@ pub fn parse(
     file: &Arc<str>,
     text: &str,
     included: &dyn Fn(&str) -> Result<String, String>,
-) -> Result<Vec<Tree>, Vec<Mistake>> {
-    let mut builder = Builder {
+) -> Result<Vec<YamlTree>, Vec<SourceError>> {
+    let mut builder = TreeBuilder {
         file,
         included,
         open: Vec::new(),
         anchors: BTreeMap::new(),
         documents: Vec::new(),
-        mistakes: Vec::new(),
+        errors: Vec::new(),
         count: 0,
     };
     let mut parser = Parser::new_from_str(text);
     while let Some(next) = parser.next_event() {
         match next {
-            Ok((event, span)) => builder.take(event, span.start.line()),
+            Ok((event, span)) => builder.handle_event(event, span.start.line()),
             Err(error) => {
                 let problem = format!("invalid YAML: {}", error.info());
-                builder.mistake(error.marker().line(), problem);
+                builder.error(error.marker().line(), problem);
                 break;
             }
         }
-        if builder.open.len() > DEEPEST || builder.count > MOST_VALUES {
+        if builder.open.len() > MAX_DEPTH || builder.count > MAX_VALUES {
             let line = builder.open.last().map_or(1, |open| open.at.line);
-            builder.mistake(line, "the file is too large or too deeply nested".to_owned());
+            builder.error(line, "the file is too large or too deeply nested".to_owned());
             break;
         }
     }
-    match builder.mistakes.is_empty() {
+    match builder.errors.is_empty() {
         true => Ok(builder.documents),
-        false => Err(builder.mistakes),
+        false => Err(builder.errors),
     }
 }
 
 /// A list or group whose end has not been read yet.
-struct Open {
-    at: Place,
+struct OpenCollection {
+    at: SourceLocation,
     anchor: usize,
-    content: Content,
+    content: PartialContent,
 }
 
-enum Content {
-    List(Vec<Tree>),
-    Group {
-        entries: Vec<Entry>,
+enum PartialContent {
+    List(Vec<YamlTree>),
+    Map {
+        entries: Vec<TreeEntry>,
         /// The name whose value comes next.
-        name: Option<(String, Place)>,
+        name: Option<(String, SourceLocation)>,
         /// The values of merge keys.
-        merged: Vec<Tree>,
+        merged: Vec<YamlTree>,
     },
 }
 
-struct Builder<'a> {
+struct TreeBuilder<'a> {
     file: &'a Arc<str>,
     included: &'a dyn Fn(&str) -> Result<String, String>,
-    open: Vec<Open>,
-    anchors: BTreeMap<usize, Tree>,
-    documents: Vec<Tree>,
-    mistakes: Vec<Mistake>,
+    open: Vec<OpenCollection>,
+    anchors: BTreeMap<usize, YamlTree>,
+    documents: Vec<YamlTree>,
+    errors: Vec<SourceError>,
     count: usize,
 }
 
-impl Builder<'_> {
-    fn place(&self, line: usize) -> Place {
-        Place {
+impl TreeBuilder<'_> {
+    fn location(&self, line: usize) -> SourceLocation {
+        SourceLocation {
             file: Arc::clone(self.file),
             line: line.max(1),
         }
     }
 
-    fn mistake(&mut self, line: usize, problem: String) {
-        let at = self.place(line);
-        self.mistakes.push(Mistake {
+    fn error(&mut self, line: usize, problem: String) {
+        let at = self.location(line);
+        self.errors.push(SourceError {
             at,
             field: String::new(),
             problem,
         });
     }
 
-    fn take(&mut self, event: Event<'_>, line: usize) {
+    fn handle_event(&mut self, event: Event<'_>, line: usize) {
         self.count += 1;
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let node = self.scalar(&text, style, tag.as_deref(), line);
-                let at = self.place(line);
-                let value = Value::Leaf(node);
-                self.put(Tree { at, value }, anchor);
+                let at = self.location(line);
+                let value = TreeValue::Leaf(node);
+                self.put(YamlTree { at, value }, anchor);
             }
             Event::SequenceStart(anchor, tag) => {
-                self.refuse_tag(tag.as_deref(), line);
-                self.begin(line, anchor, Content::List(Vec::new()));
+                self.check_tag(tag.as_deref(), line);
+                self.begin(line, anchor, PartialContent::List(Vec::new()));
             }
             Event::MappingStart(anchor, tag) => {
-                self.refuse_tag(tag.as_deref(), line);
-                let content = Content::Group {
+                self.check_tag(tag.as_deref(), line);
+                let content = PartialContent::Map {
                     entries: Vec::new(),
                     name: None,
                     merged: Vec::new(),
@@ -225,7 +225,7 @@ impl Builder<'_> {
                     self.count += tree.size();
                     self.put(tree, 0);
                 }
-                None => self.mistake(
+                None => self.error(
                     line,
                     "recursive alias: it is inside the value that it refers to".to_owned(),
                 ),
@@ -238,51 +238,51 @@ impl Builder<'_> {
         match tag {
             Some(tag) if tag.handle == "!" && tag.suffix == "file" => match (self.included)(text) {
                 Ok(content) => return Node::String(content),
-                Err(problem) => self.mistake(line, problem),
+                Err(problem) => self.error(line, problem),
             },
             Some(tag) if tag.is_yaml_core_schema() && tag.suffix == "str" => return Node::String(text.to_owned()),
-            _ => self.refuse_tag(tag, line),
+            _ => self.check_tag(tag, line),
         }
         match style {
-            ScalarStyle::Plain => plain(text),
+            ScalarStyle::Plain => parse_plain_scalar(text),
             _ => Node::String(text.to_owned()),
         }
     }
 
-    fn refuse_tag(&mut self, tag: Option<&Tag>, line: usize) {
+    fn check_tag(&mut self, tag: Option<&Tag>, line: usize) {
         if let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) {
-            self.mistake(line, format!("unknown tag {tag}; only !file FILE is supported"));
+            self.error(line, format!("unknown tag {tag}; only !file FILE is supported"));
         }
     }
 
-    fn begin(&mut self, line: usize, anchor: usize, content: Content) {
-        let at = self.place(line);
-        self.open.push(Open { at, anchor, content });
+    fn begin(&mut self, line: usize, anchor: usize, content: PartialContent) {
+        let at = self.location(line);
+        self.open.push(OpenCollection { at, anchor, content });
     }
 
     fn end(&mut self) {
-        let Some(Open { at, anchor, content }) = self.open.pop() else {
+        let Some(OpenCollection { at, anchor, content }) = self.open.pop() else {
             return;
         };
         let value = match content {
-            Content::List(items) => Value::List(items),
-            Content::Group { entries, merged, .. } => Value::Group(self.with_merged(entries, merged)),
+            PartialContent::List(items) => TreeValue::List(items),
+            PartialContent::Map { entries, merged, .. } => TreeValue::Map(self.with_merged(entries, merged)),
         };
-        self.put(Tree { at, value }, anchor);
+        self.put(YamlTree { at, value }, anchor);
     }
 
     /// Adds the entries of the groups that `<<` names, unless the group has its own.
-    fn with_merged(&mut self, mut entries: Vec<Entry>, merged: Vec<Tree>) -> Vec<Entry> {
+    fn with_merged(&mut self, mut entries: Vec<TreeEntry>, merged: Vec<YamlTree>) -> Vec<TreeEntry> {
         let mut groups = Vec::new();
         for tree in merged {
             match tree.value {
-                Value::List(items) => groups.extend(items),
+                TreeValue::List(items) => groups.extend(items),
                 _ => groups.push(tree),
             }
         }
         for group in groups {
-            let Value::Group(others) = group.value else {
-                self.mistake(
+            let TreeValue::Map(others) = group.value else {
+                self.error(
                     group.at.line,
                     "<< requires a group of fields, such as <<: *common".to_owned(),
                 );
@@ -298,7 +298,7 @@ impl Builder<'_> {
     }
 
     /// Puts a complete value where it belongs: it can be the name of the next field.
-    fn put(&mut self, tree: Tree, anchor: usize) {
+    fn put(&mut self, tree: YamlTree, anchor: usize) {
         if anchor > 0 {
             self.anchors.insert(anchor, tree.clone());
         }
@@ -307,11 +307,11 @@ impl Builder<'_> {
                 self.documents.push(tree);
                 return;
             }
-            Some(Content::List(items)) => {
+            Some(PartialContent::List(items)) => {
                 items.push(tree);
                 return;
             }
-            Some(Content::Group { entries, name, merged }) => match name.take() {
+            Some(PartialContent::Map { entries, name, merged }) => match name.take() {
                 None => match name_of(&tree) {
                     Some(text) => {
                         *name = Some((text, tree.at));
@@ -332,31 +332,31 @@ impl Builder<'_> {
                         format!("{name} is specified twice, first on line {}", first.at.line),
                     ),
                     None => {
-                        entries.push(Entry { name, at, tree });
+                        entries.push(TreeEntry { name, at, tree });
                         return;
                     }
                 },
             },
         };
-        self.mistake(problem.0, problem.1);
+        self.error(problem.0, problem.1);
     }
 }
 
-fn name_of(tree: &Tree) -> Option<String> {
+fn name_of(tree: &YamlTree) -> Option<String> {
     match &tree.value {
-        Value::Leaf(Node::String(text)) => Some(text.clone()),
+        TreeValue::Leaf(Node::String(text)) => Some(text.clone()),
         // A name that consists of digits.
-        Value::Leaf(node @ (Node::Number(_) | Node::Bool(_))) => Some(kind(node)),
+        TreeValue::Leaf(node @ (Node::Number(_) | Node::Bool(_))) => Some(describe_value(node)),
         _ => None,
     }
 }
 
 /// Text without quotes can be a number, true, false or nothing, as in every other file that this program reads.
-fn plain(text: &str) -> Node {
+fn parse_plain_scalar(text: &str) -> Node {
     if text.is_empty() {
         return Node::Null;
     }
-    let read = match text.len() <= LONGEST_NUMBER {
+    let read = match text.len() <= MAX_NUMBER_LEN {
         true => serde_yaml_ng::from_str::<Node>(text).ok(),
         false => None,
     };
@@ -370,11 +370,11 @@ fn plain(text: &str) -> Node {
 mod tests {
     use super::*;
 
-    fn shown(tree: &Tree) -> String {
+    fn shown(tree: &YamlTree) -> String {
         match &tree.value {
-            Value::Leaf(node) => format!("{}@{}", kind(node), tree.at.line),
-            Value::List(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(" ")),
-            Value::Group(entries) => {
+            TreeValue::Leaf(node) => format!("{}@{}", describe_value(node), tree.at.line),
+            TreeValue::List(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(" ")),
+            TreeValue::Map(entries) => {
                 let entries = entries
                     .iter()
                     .map(|entry| format!("{}:{}", entry.name, shown(&entry.tree)));

@@ -2,8 +2,8 @@
 //!
 //! Must never: invent a rule or soften an error. The server's message and remedy are printed as they are.
 
-mod answer;
 mod remedies;
+mod response;
 mod text;
 
 use std::io;
@@ -12,12 +12,12 @@ use std::time::Duration;
 use plasmavmc_proto::api::Operation;
 use tonic::{Code, Status};
 
-pub use answer::Answer;
-pub use text::{LOG_IN, subject_of};
+pub use response::ErrorResponse;
+pub use text::{LOGIN_HINT, subject_of};
 
 /// The exit statuses of the program. The table is part of the interface, and of `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
+pub enum ExitKind {
     Ok = 0,
     Failed = 1,
     Usage = 2,
@@ -31,7 +31,7 @@ pub enum Exit {
     Denied = 9,
     /// The values that a shell uses for a program that cannot be executed, and for one that does not exist.
     NotExecutable = 126,
-    NoProgram = 127,
+    ProgramNotFound = 127,
     /// The value that a shell uses for a program that Ctrl-C ended.
     Interrupted = 130,
 }
@@ -52,24 +52,24 @@ Exit status:
 
 /// A server that was asked, and why it did not help.
 #[derive(Debug, Clone)]
-pub struct Tried {
+pub struct FailedAttempt {
     pub server: String,
-    pub why: Why,
+    pub cause: FailureCause,
 }
 
 /// Why a request to one server failed.
 #[derive(Debug, Clone)]
-pub enum Why {
+pub enum FailureCause {
     /// Nothing was sent, because the user is not logged in there.
     NotLoggedIn,
     /// No connection: nothing was sent.
-    NotReached(String),
+    Unreachable(String),
     /// The connection broke, so it is unknown what the server did.
-    Broken(String),
+    ConnectionLost(String),
     /// No response in time.
-    Silent(Duration),
+    TimedOut(Duration),
     /// The server answered that it cannot do it now.
-    Cannot(Answer),
+    Unavailable(ErrorResponse),
 }
 
 /// Why a command did not do what the user asked for.
@@ -79,35 +79,35 @@ pub enum Failure {
     #[error("{0}")]
     Usage(String),
     /// A server refused the request.
-    #[error("cannot {doing}: {}", answer.message)]
-    Answered { doing: String, answer: Box<Answer> },
+    #[error("cannot {action}: {}", answer.message)]
+    Rejected { action: String, answer: Box<ErrorResponse> },
     /// A guest did not start a program.
-    #[error("cannot {doing}: {}", answer.message)]
+    #[error("cannot {action}: {}", answer.message)]
     NotStarted {
-        doing: String,
-        answer: Box<Answer>,
-        exit: Exit,
+        action: String,
+        answer: Box<ErrorResponse>,
+        exit: ExitKind,
     },
     /// No server could handle the request.
-    #[error("cannot {doing}: no server available")]
-    Nobody {
-        doing: String,
-        tried: Vec<Tried>,
+    #[error("cannot {action}: no server available")]
+    NoServerAvailable {
+        action: String,
+        tried: Vec<FailedAttempt>,
         /// With this id the user can repeat the call without applying it twice.
         request_id: Option<String>,
     },
     /// An operation failed.
-    #[error("{} {}: {}", operation.kind, subject_of(operation), text::end_of(operation))]
+    #[error("{} {}: {}", operation.kind, subject_of(operation), text::failure_message(operation))]
     Operation { operation: Box<Operation> },
     /// The command stopped waiting, but the operation continues.
-    #[error("{} {} is still in progress after {}", operation.kind, subject_of(operation), text::round(*waited))]
+    #[error("{} {} is still in progress after {}", operation.kind, subject_of(operation), text::format_rounded(*waited))]
     StillRunning {
         operation: Box<Operation>,
         waited: Duration,
     },
     /// VMs did not leave a host.
-    #[error("host {host} still has {}{}: {}", text::vms(vms.len()), text::after(*waited), vms.join(", "))]
-    StillThere {
+    #[error("host {host} still has {}{}: {}", text::vm_count_text(vms.len()), text::waited_suffix(*waited), vms.join(", "))]
+    DrainIncomplete {
         host: String,
         vms: Vec<String>,
         /// `None`: they cannot leave, however long one waits.
@@ -121,21 +121,25 @@ pub enum Failure {
         is_drained: bool,
     },
     /// A VM runs, or was started, but did not get as far as the user wanted.
-    #[error("{what}")]
-    NotReached { vm: String, what: String, exit: Exit },
+    #[error("{message}")]
+    VmNotReady {
+        vm: String,
+        message: String,
+        exit: ExitKind,
+    },
     /// Backups were not made or restored. The text says all.
-    #[error("{what}")]
-    Backups { what: String, exit: Exit },
+    #[error("{message}")]
+    Backups { message: String, exit: ExitKind },
     /// Ctrl-C.
     #[error("interrupted")]
     Interrupted { operation: Option<Box<Operation>> },
     #[error("not confirmed, nothing was done")]
     NotConfirmed,
     /// A stream broke off and could not be resumed.
-    #[error("{doing} was interrupted: {why}")]
-    BrokeOff { doing: String, why: String },
-    #[error("cannot {doing}: {source}")]
-    Io { doing: String, source: io::Error },
+    #[error("{action} was interrupted: {why}")]
+    StreamBroken { action: String, why: String },
+    #[error("cannot {action}: {source}")]
+    Io { action: String, source: io::Error },
     /// `diff` found changes and has already printed them.
     #[error("{}", text::differences(*.0))]
     Differs(usize),
@@ -145,25 +149,25 @@ pub enum Failure {
 }
 
 impl Failure {
-    pub fn io(doing: impl Into<String>, source: io::Error) -> Self {
+    pub fn io(action: impl Into<String>, source: io::Error) -> Self {
         Failure::Io {
-            doing: doing.into(),
+            action: action.into(),
             source,
         }
     }
 
     /// A server's answer that is not what was asked for.
-    pub fn refused(doing: impl Into<String>, status: &Status) -> Self {
-        Failure::Answered {
-            doing: doing.into(),
-            answer: Box::new(Answer::of(status)),
+    pub fn refused(action: impl Into<String>, status: &Status) -> Self {
+        Failure::Rejected {
+            action: action.into(),
+            answer: Box::new(ErrorResponse::from_status(status)),
         }
     }
 
     /// Changes the wording of the server's message.
     pub fn reworded(mut self, words: impl Fn(&str) -> String) -> Self {
         match &mut self {
-            Failure::Answered { answer, .. } => {
+            Failure::Rejected { answer, .. } => {
                 answer.message = words(&answer.message);
                 for (field, _) in &mut answer.fields {
                     *field = words(field);
@@ -179,59 +183,62 @@ impl Failure {
         self
     }
 
-    pub fn exit(&self) -> Exit {
+    pub fn exit(&self) -> ExitKind {
         match self {
-            Failure::Usage(_) => Exit::Usage,
-            Failure::Answered { answer, .. } => exit_of(answer.code),
-            Failure::Nobody { tried, .. } => exit_of_tried(tried),
-            Failure::Operation { operation } => exit_of(text::code_of(operation)),
-            Failure::StillThere { waited: None, .. } => Exit::Refused,
-            Failure::StillRunning { .. } | Failure::StillThere { .. } => Exit::TimedOut,
-            Failure::NotStarted { exit, .. } | Failure::NotReached { exit, .. } | Failure::Backups { exit, .. } => {
+            Failure::Usage(_) => ExitKind::Usage,
+            Failure::Rejected { answer, .. } => exit_for_code(answer.code),
+            Failure::NoServerAvailable { tried, .. } => exit_for_attempts(tried),
+            Failure::Operation { operation } => exit_for_code(text::code_of(operation)),
+            Failure::DrainIncomplete { waited: None, .. } => ExitKind::Refused,
+            Failure::StillRunning { .. } | Failure::DrainIncomplete { .. } => ExitKind::TimedOut,
+            Failure::NotStarted { exit, .. } | Failure::VmNotReady { exit, .. } | Failure::Backups { exit, .. } => {
                 *exit
             }
-            Failure::Interrupted { .. } => Exit::Interrupted,
-            Failure::BrokeOff { .. } => Exit::Unavailable,
-            Failure::Differs(_) => Exit::Differs,
+            Failure::Interrupted { .. } => ExitKind::Interrupted,
+            Failure::StreamBroken { .. } => ExitKind::Unavailable,
+            Failure::Differs(_) => ExitKind::Differs,
             // The reader closed our standard output, as `| head` does: this is not an error.
-            Failure::Io { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Exit::Ok,
+            Failure::Io { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => ExitKind::Ok,
             Failure::NotConfirmed | Failure::Io { .. } | Failure::Upgrade { .. } | Failure::Unhealthy(_) => {
-                Exit::Failed
+                ExitKind::Failed
             }
         }
     }
 }
 
 /// The one table that maps a server's code to an exit status.
-pub fn exit_of(code: Code) -> Exit {
+pub fn exit_for_code(code: Code) -> ExitKind {
     match code {
-        Code::Ok => Exit::Ok,
-        Code::InvalidArgument | Code::OutOfRange => Exit::Usage,
-        Code::NotFound => Exit::NotFound,
-        Code::FailedPrecondition | Code::ResourceExhausted => Exit::Refused,
-        Code::PermissionDenied | Code::Unauthenticated => Exit::Denied,
-        Code::Unavailable => Exit::Unavailable,
-        Code::DeadlineExceeded => Exit::TimedOut,
-        Code::AlreadyExists | Code::Aborted => Exit::Conflict,
-        Code::Cancelled | Code::Unknown | Code::Unimplemented | Code::Internal | Code::DataLoss => Exit::Failed,
+        Code::Ok => ExitKind::Ok,
+        Code::InvalidArgument | Code::OutOfRange => ExitKind::Usage,
+        Code::NotFound => ExitKind::NotFound,
+        Code::FailedPrecondition | Code::ResourceExhausted => ExitKind::Refused,
+        Code::PermissionDenied | Code::Unauthenticated => ExitKind::Denied,
+        Code::Unavailable => ExitKind::Unavailable,
+        Code::DeadlineExceeded => ExitKind::TimedOut,
+        Code::AlreadyExists | Code::Aborted => ExitKind::Conflict,
+        Code::Cancelled | Code::Unknown | Code::Unimplemented | Code::Internal | Code::DataLoss => ExitKind::Failed,
     }
 }
 
 /// If a server was reached but did not answer, the status is "timed out", because the server may have executed the
 /// call.
-fn exit_of_tried(tried: &[Tried]) -> Exit {
-    let is_late = |tried: &Tried| match &tried.why {
-        Why::Silent(_) => true,
-        Why::Cannot(answer) => answer.code == Code::DeadlineExceeded,
-        Why::NotLoggedIn | Why::NotReached(_) | Why::Broken(_) => false,
+fn exit_for_attempts(tried: &[FailedAttempt]) -> ExitKind {
+    let timed_out = |tried: &FailedAttempt| match &tried.cause {
+        FailureCause::TimedOut(_) => true,
+        FailureCause::Unavailable(answer) => answer.code == Code::DeadlineExceeded,
+        FailureCause::NotLoggedIn | FailureCause::Unreachable(_) | FailureCause::ConnectionLost(_) => false,
     };
-    let cannot = |tried: &Tried| matches!(&tried.why, Why::Cannot(answer) if answer.code == Code::Unavailable);
-    if tried.iter().all(|tried| matches!(tried.why, Why::NotLoggedIn)) {
-        Exit::Denied
-    } else if tried.iter().any(is_late) && !tried.iter().any(cannot) {
-        Exit::TimedOut
+    let cannot = |tried: &FailedAttempt| matches!(&tried.cause, FailureCause::Unavailable(answer) if answer.code == Code::Unavailable);
+    if tried
+        .iter()
+        .all(|tried| matches!(tried.cause, FailureCause::NotLoggedIn))
+    {
+        ExitKind::Denied
+    } else if tried.iter().any(timed_out) && !tried.iter().any(cannot) {
+        ExitKind::TimedOut
     } else {
-        Exit::Unavailable
+        ExitKind::Unavailable
     }
 }
 

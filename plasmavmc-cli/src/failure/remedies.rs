@@ -2,7 +2,7 @@
 
 use plasmavmc_proto::api::Operation;
 
-const DETAILS: [&str; 4] = ["vm", "host", "image", "operation"];
+const PLACEHOLDER_KEYS: [&str; 4] = ["vm", "host", "image", "operation"];
 
 fn templates(reason: &str) -> &'static [&'static str] {
     match reason {
@@ -30,7 +30,7 @@ fn templates(reason: &str) -> &'static [&'static str] {
             "or cancel it: plasmavmc op cancel {operation}",
         ],
         "NOT_CANCELLABLE" => &["wait for it: plasmavmc op wait {operation}"],
-        "VM_PROTECTED" => &["allow the deletion: plasmavmc vm update {vm} --unprotected"],
+        "VM_PROTECTED" => &["allow the deletion: plasmavmc vm update {vm} --no-deletion-protection"],
         "VM_RUNNING" => &["stop it: plasmavmc vm stop {vm}"],
         "VM_FAILED" => &[
             "correct it: plasmavmc vm update {vm} --help",
@@ -98,7 +98,7 @@ pub fn for_reason<'a>(reason: &str, detail: impl Fn(&str) -> Option<&'a String>)
     };
     templates(reason)
         .iter()
-        .map(|template| DETAILS.iter().fold((*template).to_owned(), fill))
+        .map(|template| PLACEHOLDER_KEYS.iter().fold((*template).to_owned(), fill))
         .collect()
 }
 

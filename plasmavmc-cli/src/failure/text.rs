@@ -7,17 +7,17 @@ use plasmavmc_proto::convert::code::code_name;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Answer, Exit, Failure, Tried, Why, remedies};
+use super::{ErrorResponse, ExitKind, FailedAttempt, Failure, FailureCause, remedies};
 use crate::loopback::is_loopback;
 
-pub const LOG_IN: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
+pub const LOGIN_HINT: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
      NAME --role ROLE. On a cluster host, root does not need to log in";
 
 impl Failure {
     /// The text for standard error: the failure, then every line that helps to fix it.
-    pub fn for_people(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut lines = vec![format!("plasmavmc: {self}")];
-        if let Some(answer) = self.answer() {
+        if let Some(answer) = self.error_response() {
             lines.extend(
                 answer
                     .fields
@@ -25,8 +25,8 @@ impl Failure {
                     .map(|(field, problem)| format!("  {field} {problem}")),
             );
         }
-        if let Failure::Nobody { tried, .. } = self {
-            lines.extend(tried.iter().map(|tried| format!("  {}: {}", tried.server, tried.why)));
+        if let Failure::NoServerAvailable { tried, .. } = self {
+            lines.extend(tried.iter().map(|tried| format!("  {}: {}", tried.server, tried.cause)));
         }
         lines.extend(self.remedies().into_iter().map(|remedy| format!("  -> {remedy}")));
         if let Some(reason) = self.reason() {
@@ -39,16 +39,19 @@ impl Failure {
     }
 
     /// The same as a JSON object.
-    pub fn for_programs(&self) -> Value {
-        let fields = self.answer().map(|answer| answer.fields.clone()).unwrap_or_default();
+    pub fn to_json(&self) -> Value {
+        let fields = self
+            .error_response()
+            .map(|answer| answer.fields.clone())
+            .unwrap_or_default();
         let fields: Vec<Value> = fields
             .into_iter()
             .map(|(field, problem)| json!({"field": field, "problem": problem}))
             .collect();
         let tried: Vec<Value> = match self {
-            Failure::Nobody { tried, .. } => tried
+            Failure::NoServerAvailable { tried, .. } => tried
                 .iter()
-                .map(|tried| json!({"server": tried.server, "why": tried.why.to_string()}))
+                .map(|tried| json!({"server": tried.server, "why": tried.cause.to_string()}))
                 .collect(),
             _ => Vec::new(),
         };
@@ -64,9 +67,9 @@ impl Failure {
         }})
     }
 
-    fn answer(&self) -> Option<&Answer> {
+    fn error_response(&self) -> Option<&ErrorResponse> {
         match self {
-            Failure::Answered { answer, .. } | Failure::NotStarted { answer, .. } => Some(answer),
+            Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => Some(answer),
             _ => None,
         }
     }
@@ -81,7 +84,7 @@ impl Failure {
 
     fn code(&self) -> Option<Code> {
         match self {
-            Failure::Answered { answer, .. } | Failure::NotStarted { answer, .. } => Some(answer.code),
+            Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => Some(answer.code),
             Failure::Operation { operation } => Some(code_of(operation)),
             _ => None,
         }
@@ -90,7 +93,7 @@ impl Failure {
     /// The reason for programs, such as `AGENT_SILENT`.
     pub fn reason(&self) -> Option<String> {
         let reason = match self {
-            Failure::Answered { answer, .. } | Failure::NotStarted { answer, .. } => answer.reason.clone(),
+            Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => answer.reason.clone(),
             Failure::Operation { operation } => operation.error.clone().unwrap_or_default().reason,
             _ => String::new(),
         };
@@ -99,9 +102,11 @@ impl Failure {
 
     fn remedies(&self) -> Vec<String> {
         match self {
-            Failure::Answered { answer, .. } | Failure::NotStarted { answer, .. } => remedies_of(answer),
+            Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => remedies_of(answer),
             Failure::Operation { operation } => remedies::for_operation(operation),
-            Failure::Nobody { tried, request_id, .. } => remedies_of_nobody(tried, self.exit(), request_id.as_deref()),
+            Failure::NoServerAvailable { tried, request_id, .. } => {
+                no_server_remedies(tried, self.exit(), request_id.as_deref())
+            }
             Failure::StillRunning { operation, .. } => vec![
                 format!(
                     "the operation continues; wait for it: plasmavmc op wait {}",
@@ -109,7 +114,7 @@ impl Failure {
                 ),
                 format!("or cancel it: plasmavmc op cancel {}", operation.id),
             ],
-            Failure::StillThere { host, .. } => vec![
+            Failure::DrainIncomplete { host, .. } => vec![
                 format!("see why VMs remain: plasmavmc host get {host}"),
                 format!("or return the host to service: plasmavmc host activate {host}"),
             ],
@@ -122,7 +127,7 @@ impl Failure {
                 let again = "then run this command again to resume the upgrade".to_owned();
                 [look].into_iter().chain(activate).chain([again]).collect()
             }
-            Failure::NotReached { vm, .. } => vec![format!("check the guest: plasmavmc vm console {vm}")],
+            Failure::VmNotReady { vm, .. } => vec![format!("check the guest: plasmavmc vm console {vm}")],
             Failure::Interrupted {
                 operation: Some(operation),
             } => vec![
@@ -134,17 +139,19 @@ impl Failure {
                 ),
                 format!("or cancel it: plasmavmc op cancel {}", operation.id),
             ],
-            Failure::BrokeOff { .. } => vec!["check which hosts are reachable: plasmavmc cluster status".to_owned()],
+            Failure::StreamBroken { .. } => {
+                vec!["check which hosts are reachable: plasmavmc cluster status".to_owned()]
+            }
             _ => Vec::new(),
         }
     }
 }
 
-pub(super) fn after(waited: Option<Duration>) -> String {
-    waited.map_or_else(String::new, |waited| format!(" after {}", round(waited)))
+pub(super) fn waited_suffix(waited: Option<Duration>) -> String {
+    waited.map_or_else(String::new, |waited| format!(" after {}", format_rounded(waited)))
 }
 
-fn remedies_of(answer: &Answer) -> Vec<String> {
+fn remedies_of(answer: &ErrorResponse) -> Vec<String> {
     if !answer.remedies.is_empty() {
         return answer.remedies.clone();
     }
@@ -156,17 +163,17 @@ fn remedies_of(answer: &Answer) -> Vec<String> {
         }
         // Servers of earlier versions name a command themselves.
         Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
-        Code::Unauthenticated => LOG_IN,
+        Code::Unauthenticated => LOGIN_HINT,
         Code::PermissionDenied => "check your role: plasmavmc whoami; an admin can assign a different role",
         _ => return Vec::new(),
     };
     vec![remedy.to_owned()]
 }
 
-fn remedies_of_nobody(tried: &[Tried], exit: Exit, request_id: Option<&str>) -> Vec<String> {
+fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Option<&str>) -> Vec<String> {
     let mut remedies = Vec::new();
     for tried in tried {
-        if let Why::Cannot(answer) = &tried.why {
+        if let FailureCause::Unavailable(answer) = &tried.cause {
             for remedy in remedies_of(answer) {
                 if !remedies.contains(&remedy) {
                     remedies.push(remedy);
@@ -174,10 +181,14 @@ fn remedies_of_nobody(tried: &[Tried], exit: Exit, request_id: Option<&str>) -> 
             }
         }
     }
-    if tried.iter().any(|tried| matches!(tried.why, Why::NotLoggedIn)) {
-        remedies.push(LOG_IN.to_owned());
+    if tried
+        .iter()
+        .any(|tried| matches!(tried.cause, FailureCause::NotLoggedIn))
+    {
+        remedies.push(LOGIN_HINT.to_owned());
     }
-    let is_unknown = |tried: &Tried| matches!(tried.why, Why::Silent(_) | Why::Broken(_));
+    let is_unknown =
+        |tried: &FailedAttempt| matches!(tried.cause, FailureCause::TimedOut(_) | FailureCause::ConnectionLost(_));
     match request_id {
         Some(id) if tried.iter().any(is_unknown) => remedies.push(format!(
             "the request may have succeeded; retry with --request-id {id}, so that it runs at \
@@ -185,15 +196,18 @@ fn remedies_of_nobody(tried: &[Tried], exit: Exit, request_id: Option<&str>) -> 
         )),
         _ => {}
     }
-    if tried.iter().all(|tried| matches!(tried.why, Why::NotReached(_))) {
+    if tried
+        .iter()
+        .all(|tried| matches!(tried.cause, FailureCause::Unreachable(_)))
+    {
         remedies.push("check that the server is running on that host: systemctl status plasmavmc-server".to_owned());
-        let is_local = |tried: &Tried| tried.server.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
+        let is_local = |tried: &FailedAttempt| tried.server.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
         let elsewhere = match tried.iter().all(is_local) {
             true => "or log in to a remote cluster: plasmavmc login INVITATION",
             false => "or use another server: --server HOST:PORT or PLASMAVMC_SERVER (comma-separated)",
         };
         remedies.push(elsewhere.to_owned());
-    } else if exit == Exit::TimedOut {
+    } else if exit == ExitKind::TimedOut {
         remedies.push("try again, or use a longer --timeout".to_owned());
     } else if remedies.is_empty() {
         remedies.push("check which hosts are reachable: plasmavmc cluster status".to_owned());
@@ -201,15 +215,15 @@ fn remedies_of_nobody(tried: &[Tried], exit: Exit, request_id: Option<&str>) -> 
     remedies
 }
 
-impl std::fmt::Display for Why {
+impl std::fmt::Display for FailureCause {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Why::NotLoggedIn => f.write_str("you are not logged in to this server's cluster"),
-            Why::NotReached(why) => write!(f, "{why}"),
-            Why::Broken(why) => write!(f, "connection lost: {why}"),
-            Why::Silent(after) => write!(f, "timed out after {}", round(*after)),
-            Why::Cannot(answer) if answer.reason.is_empty() => write!(f, "{}", answer.message),
-            Why::Cannot(answer) => write!(f, "{} ({})", answer.message, answer.reason),
+            FailureCause::NotLoggedIn => f.write_str("you are not logged in to this server's cluster"),
+            FailureCause::Unreachable(why) => write!(f, "{why}"),
+            FailureCause::ConnectionLost(why) => write!(f, "connection lost: {why}"),
+            FailureCause::TimedOut(after) => write!(f, "timed out after {}", format_rounded(*after)),
+            FailureCause::Unavailable(answer) if answer.reason.is_empty() => write!(f, "{}", answer.message),
+            FailureCause::Unavailable(answer) => write!(f, "{} ({})", answer.message, answer.reason),
         }
     }
 }
@@ -243,7 +257,7 @@ pub fn subject_of(operation: &Operation) -> &str {
         .map_or("", String::as_str)
 }
 
-pub(super) fn end_of(operation: &Operation) -> String {
+pub(super) fn failure_message(operation: &Operation) -> String {
     match (&operation.error, operation.state()) {
         (Some(error), operation::State::Cancelled) => format!("cancelled: {}", error.message),
         (None, operation::State::Cancelled) if operation.step.is_empty() => "cancelled".to_owned(),
@@ -253,7 +267,7 @@ pub(super) fn end_of(operation: &Operation) -> String {
     }
 }
 
-pub(super) fn vms(count: usize) -> String {
+pub(super) fn vm_count_text(count: usize) -> String {
     match count {
         1 => "a VM".to_owned(),
         _ => format!("{count} VMs"),
@@ -268,7 +282,7 @@ pub(super) fn differences(count: usize) -> String {
 }
 
 /// Milliseconds below a second, whole seconds above.
-pub(super) fn round(duration: Duration) -> String {
+pub(super) fn format_rounded(duration: Duration) -> String {
     let rounded = if duration < Duration::from_secs(1) {
         Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     } else {

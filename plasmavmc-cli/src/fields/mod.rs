@@ -12,20 +12,20 @@ use std::sync::OnceLock;
 
 use prost_reflect::{DescriptorPool, EnumDescriptor, MessageDescriptor};
 
-pub use read::{FieldError, merge, merge_all, unknown_word};
+pub use read::{FieldError, merge, merge_all, with_suggestion};
 /// A value from JSON, YAML, or a flag. It keeps the order of its fields, and refuses duplicate fields.
 pub use serde_yaml_ng::{Mapping, Value as Node};
-pub use sparse::{chosen, without_defaults};
-pub use write::node_of;
+pub use sparse::{explicit_fields, without_defaults};
+pub use write::to_node;
 
 /// A message of the API, with its name in the descriptors.
-pub trait Described: prost::Message + Default {
+pub trait ApiMessage: prost::Message + Default {
     const NAME: &'static str;
 }
 
 macro_rules! described {
     ($($message:ident)*) => {$(
-        impl Described for plasmavmc_proto::api::$message {
+        impl ApiMessage for plasmavmc_proto::api::$message {
             const NAME: &'static str = concat!("plasmavmc.", stringify!($message));
         }
     )*};
@@ -39,7 +39,7 @@ described! {
     SetSshKeysResponse SetTimingsResponse User Vm VmFate VmSpec WatchVmsResponse WhoAmIResponse
 }
 
-impl Described for plasmavmc_proto::api::agent::Telemetry {
+impl ApiMessage for plasmavmc_proto::api::agent::Telemetry {
     const NAME: &'static str = "plasmavmc.agent.Telemetry";
 }
 
@@ -51,7 +51,7 @@ pub fn descriptor(name: &str) -> Option<MessageDescriptor> {
 }
 
 /// The words that an enum has in files.
-pub fn words(of: &EnumDescriptor) -> Vec<String> {
+pub fn enum_names(of: &EnumDescriptor) -> Vec<String> {
     of.values().map(|value| short_name(of, value.name())).collect()
 }
 
@@ -69,7 +69,7 @@ fn short_name(of: &EnumDescriptor, value: &str) -> String {
 }
 
 /// The type of a value, for error messages.
-pub fn kind(node: &Node) -> String {
+pub fn describe_value(node: &Node) -> String {
     match node {
         Node::Null => "nothing".to_owned(),
         Node::Bool(value) => value.to_string(),

@@ -2,7 +2,7 @@
 
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, ReflectMessage, Value};
 
-use super::{Described, Node, descriptor, kind, short_name, words};
+use super::{ApiMessage, Node, describe_value, descriptor, enum_names, short_name};
 use crate::parse::parse_size_mb;
 
 /// What is wrong with one field.
@@ -23,12 +23,12 @@ impl FieldError {
 }
 
 /// Sets these fields in the message and keeps the others. Groups are merged, lists are replaced.
-pub fn merge<M: Described>(message: &M, node: &Node) -> Result<M, FieldError> {
+pub fn merge<M: ApiMessage>(message: &M, node: &Node) -> Result<M, FieldError> {
     merge_all(message, node).map_err(|mut errors| errors.swap_remove(0))
 }
 
 /// The same, but returns everything that is wrong, in order: at least one error.
-pub fn merge_all<M: Described>(message: &M, node: &Node) -> Result<M, Vec<FieldError>> {
+pub fn merge_all<M: ApiMessage>(message: &M, node: &Node) -> Result<M, Vec<FieldError>> {
     let failed = |problem: String| vec![FieldError::new("", problem)];
     let unknown = || failed(format!("no schema found for {}", M::NAME));
     let descriptor = descriptor(M::NAME).ok_or_else(unknown)?;
@@ -46,7 +46,7 @@ pub fn merge_all<M: Described>(message: &M, node: &Node) -> Result<M, Vec<FieldE
 
 fn merge_into(message: &mut DynamicMessage, node: &Node, path: &str, errors: &mut Vec<FieldError>) {
     let Node::Mapping(fields) = node else {
-        let problem = format!("is {}; expected a group of fields", kind(node));
+        let problem = format!("is {}; expected a group of fields", describe_value(node));
         errors.push(FieldError::new(path, problem));
         return;
     };
@@ -64,7 +64,7 @@ fn merge_field(
     errors: &mut Vec<FieldError>,
 ) -> Result<(), FieldError> {
     let named = name.as_str();
-    let name = named.ok_or_else(|| FieldError::new(path, format!("has an invalid key: {}", kind(name))))?;
+    let name = named.ok_or_else(|| FieldError::new(path, format!("has an invalid key: {}", describe_value(name))))?;
     let path = if path.is_empty() {
         name.to_owned()
     } else {
@@ -73,14 +73,14 @@ fn merge_field(
     let descriptor = message.descriptor();
     let field = descriptor.get_field_by_name(name).ok_or_else(|| {
         let known: Vec<String> = descriptor.fields().map(|field| field.name().to_owned()).collect();
-        FieldError::new(&path, unknown_word(name, "is unknown", &known))
+        FieldError::new(&path, with_suggestion(name, "is unknown", &known))
     })?;
     if *value == Node::Null {
         message.clear_field(&field);
         return Ok(());
     }
     if field.is_map() {
-        return merge_texts(message, &field, value, &path);
+        return merge_string_map(message, &field, value, &path);
     }
     let is_group = matches!(field.kind(), Kind::Message(_)) && !field.is_list();
     if is_group {
@@ -95,7 +95,7 @@ fn merge_field(
 }
 
 /// Sets entries of a map, or removes those that are `null`. All values are strings.
-fn merge_texts(
+fn merge_string_map(
     message: &mut DynamicMessage,
     field: &FieldDescriptor,
     node: &Node,
@@ -104,22 +104,28 @@ fn merge_texts(
     let (Node::Mapping(entries), Value::Map(texts)) = (node, message.get_field_mut(field)) else {
         return Err(FieldError::new(
             path,
-            format!("is {}; expected a map of strings", kind(node)),
+            format!("is {}; expected a map of strings", describe_value(node)),
         ));
     };
     for (key, value) in entries {
         let text = |node: &Node| match node {
             Node::String(text) => Some(text.clone()),
             // YAML parses some unquoted strings as booleans or numbers.
-            Node::Bool(_) | Node::Number(_) => Some(kind(node)),
+            Node::Bool(_) | Node::Number(_) => Some(describe_value(node)),
             _ => None,
         };
-        let key = text(key).ok_or_else(|| FieldError::new(path, format!("has an invalid key: {}", kind(key))))?;
+        let key =
+            text(key).ok_or_else(|| FieldError::new(path, format!("has an invalid key: {}", describe_value(key))))?;
         if *value == Node::Null {
             texts.remove(&MapKey::String(key));
             continue;
         }
-        let needed = || FieldError::new(path, format!("has {key} set to {}; expected a string", kind(value)));
+        let needed = || {
+            FieldError::new(
+                path,
+                format!("has {key} set to {}; expected a string", describe_value(value)),
+            )
+        };
         let value = text(value).ok_or_else(needed)?;
         texts.insert(MapKey::String(key), Value::String(value));
     }
@@ -136,7 +142,10 @@ fn read_field(
         return read_value(field, node, path, errors);
     }
     let Node::Sequence(items) = node else {
-        return Err(FieldError::new(path, format!("is {}; expected a list", kind(node))));
+        return Err(FieldError::new(
+            path,
+            format!("is {}; expected a list", describe_value(node)),
+        ));
     };
     let mut values = Vec::new();
     for (index, item) in items.iter().enumerate() {
@@ -154,7 +163,7 @@ fn read_value(
     path: &str,
     errors: &mut Vec<FieldError>,
 ) -> Result<Value, FieldError> {
-    let needs = |what: &str| FieldError::new(path, format!("is {}; expected {what}", kind(node)));
+    let needs = |what: &str| FieldError::new(path, format!("is {}; expected {what}", describe_value(node)));
     match (field.kind(), node) {
         (Kind::Message(of), _) => {
             let mut message = DynamicMessage::new(of);
@@ -190,20 +199,20 @@ fn read_number(field: &FieldDescriptor, number: u64, path: &str) -> Result<Value
 }
 
 fn read_enum(of: &EnumDescriptor, node: &Node, path: &str) -> Result<Value, FieldError> {
-    let words = words(of);
+    let words = enum_names(of);
     let Node::String(text) = node else {
-        let problem = format!("is {}; expected one of {}", kind(node), words.join(", "));
+        let problem = format!("is {}; expected one of {}", describe_value(node), words.join(", "));
         return Err(FieldError::new(path, problem));
     };
     let word = text.to_ascii_lowercase().replace('-', "_");
-    let is_meant = |value: &prost_reflect::EnumValueDescriptor| {
+    let is_match = |value: &prost_reflect::EnumValueDescriptor| {
         short_name(of, value.name()) == word || value.name().eq_ignore_ascii_case(&word)
     };
-    match of.values().find(is_meant) {
+    match of.values().find(is_match) {
         Some(value) => Ok(Value::EnumNumber(value.number())),
         None => Err(FieldError::new(
             path,
-            unknown_word(text, &format!("is {text:?}"), &words),
+            with_suggestion(text, &format!("is {text:?}"), &words),
         )),
     }
 }
@@ -227,41 +236,41 @@ const SYNONYMS: [(&str, &str); 14] = [
 ];
 
 /// Lists the allowed words, and suggests the closest one.
-pub fn unknown_word(word: &str, says: &str, known: &[String]) -> String {
-    let is_meant = |(theirs, ours): &&(&str, &str)| *theirs == word && known.iter().any(|known| known == ours);
-    if let Some((_, meant)) = SYNONYMS.iter().find(is_meant) {
-        return format!("{says}; did you mean {meant}?");
+pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
+    let is_match = |(theirs, ours): &&(&str, &str)| *theirs == word && known.iter().any(|known| known == ours);
+    if let Some((_, suggestion)) = SYNONYMS.iter().find(is_match) {
+        return format!("{prefix}; did you mean {suggestion}?");
     }
     let common = |known: &str| known.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
-    let closeness = |known: &String| (distance(word, known), std::cmp::Reverse(common(known)));
+    let closeness = |known: &String| (edit_distance(word, known), std::cmp::Reverse(common(known)));
     let close = known
         .iter()
         .min_by_key(|known| closeness(known))
-        .map(|known| (distance(word, known), known));
+        .map(|known| (edit_distance(word, known), known));
     match close {
-        Some((distance, meant)) if distance <= 2 && distance < word.len() => {
-            format!("{says}; did you mean {meant}?")
+        Some((distance, suggestion)) if distance <= 2 && distance < word.len() => {
+            format!("{prefix}; did you mean {suggestion}?")
         }
         // `memory` instead of `memory_mb`.
-        _ if known.iter().any(|known| has_unit(known, word)) => {
-            let meant: Vec<&str> = known
+        _ if known.iter().any(|known| has_suffix(known, word)) => {
+            let suggestion: Vec<&str> = known
                 .iter()
-                .filter(|known| has_unit(known, word))
+                .filter(|known| has_suffix(known, word))
                 .map(String::as_str)
                 .collect();
-            format!("{says}; did you mean {}?", meant.join(" or "))
+            format!("{prefix}; did you mean {}?", suggestion.join(" or "))
         }
-        _ => format!("{says}; expected one of {}", known.join(", ")),
+        _ => format!("{prefix}; expected one of {}", known.join(", ")),
     }
 }
 
 /// Whether it is the same word with more behind it.
-fn has_unit(known: &str, word: &str) -> bool {
+fn has_suffix(known: &str, word: &str) -> bool {
     known.strip_prefix(word).is_some_and(|rest| rest.starts_with('_'))
 }
 
 /// The edit distance: how many letters have to change.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, a) in a.chars().enumerate() {

@@ -12,7 +12,7 @@ pub fn without_defaults(node: &Node) -> Node {
             let fields = fields
                 .iter()
                 .map(|(name, value)| (name.clone(), without_defaults(value)));
-            Node::Mapping(fields.filter(|(_, value)| !is_nothing(value)).collect())
+            Node::Mapping(fields.filter(|(_, value)| !is_zero_value(value)).collect())
         }
         Node::Sequence(items) => items.iter().map(without_defaults).collect(),
         other => other.clone(),
@@ -21,7 +21,7 @@ pub fn without_defaults(node: &Node) -> Node {
 
 /// The same, but so that the message can be read back from it: also without enum words that are the default, and with
 /// fields that were set to zero or false although this is not their default.
-pub fn chosen(node: &Node, of: &MessageDescriptor) -> Node {
+pub fn explicit_fields(node: &Node, of: &MessageDescriptor) -> Node {
     let Node::Mapping(fields) = node else {
         return node.clone();
     };
@@ -31,22 +31,22 @@ pub fn chosen(node: &Node, of: &MessageDescriptor) -> Node {
         let Some(field) = field else { continue };
         let (value, is_default) = match (field.kind(), value) {
             (Kind::Message(inner), Node::Sequence(items)) => {
-                let items: Node = items.iter().map(|item| chosen(item, &inner)).collect();
-                let is_empty = is_nothing(&items);
+                let items: Node = items.iter().map(|item| explicit_fields(item, &inner)).collect();
+                let is_empty = is_zero_value(&items);
                 (items, is_empty)
             }
             (Kind::Message(inner), Node::Mapping(_)) if !field.is_map() => {
-                let group = chosen(value, &inner);
+                let group = explicit_fields(value, &inner);
                 // `cloud_init: {}` sets up a guest. Other groups without fields mean nothing.
-                let is_empty = is_nothing(&group) && field.name() != "cloud_init";
+                let is_empty = is_zero_value(&group) && field.name() != "cloud_init";
                 (group, is_empty)
             }
             (Kind::Enum(of), Node::String(word)) => {
-                let usual = short_name(&of, of.default_value().name());
-                (value.clone(), *word == usual && !field.supports_presence())
+                let default_name = short_name(&of, of.default_value().name());
+                (value.clone(), *word == default_name && !field.supports_presence())
             }
             (_, Node::Null) => (Node::Null, true),
-            _ => (value.clone(), is_nothing(value) && !field.supports_presence()),
+            _ => (value.clone(), is_zero_value(value) && !field.supports_presence()),
         };
         if !is_default {
             kept.insert(name.clone(), value);
@@ -55,7 +55,7 @@ pub fn chosen(node: &Node, of: &MessageDescriptor) -> Node {
     Node::Mapping(kept)
 }
 
-fn is_nothing(node: &Node) -> bool {
+fn is_zero_value(node: &Node) -> bool {
     match node {
         Node::Null | Node::Bool(false) => true,
         Node::Number(number) => number.as_u64() == Some(0),

@@ -17,7 +17,7 @@ fn an_answer_has_every_field_in_the_order_of_the_api() {
         ..Operation::default()
     };
     assert_eq!(
-        serde_json::to_string(&node_of(&operation)).unwrap(),
+        serde_json::to_string(&to_node(&operation)).unwrap(),
         "{\"id\":\"1\",\"kind\":\"\",\"vm_id\":\"\",\"vm_name\":\"\",\"state\":\"running\",\"step\":\"\",\"error\":null,\
          \"created_at_ms\":18446744073709551615,\"updated_at_ms\":0,\"deadline_ms\":0,\"host\":\"\",\
          \"cancel_requested\":false,\"image\":\"\",\"parameters\":{},\"progress\":null,\"steps\":[],\"requested_by\":\"\",\"subject\":\"\",\"items\":[]}"
@@ -30,12 +30,12 @@ fn an_enum_value_of_a_newer_server_is_shown_as_its_number() {
         state: 99,
         ..Vm::default()
     };
-    assert_eq!(node_of(&vm).get("state"), Some(&Node::from("99")));
+    assert_eq!(to_node(&vm).get("state"), Some(&Node::from("99")));
     let vm = Vm {
         state: vm::State::Unspecified.into(),
         ..Vm::default()
     };
-    assert_eq!(node_of(&vm).get("state"), Some(&Node::from("unspecified")));
+    assert_eq!(to_node(&vm).get("state"), Some(&Node::from("unspecified")));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn what_is_written_reads_back() {
         priority: Some(0),
         ..VmSpec::default()
     };
-    let text = serde_yaml_ng::to_string(&node_of(&spec)).unwrap();
+    let text = serde_yaml_ng::to_string(&to_node(&spec)).unwrap();
     assert!(text.contains("bus: virtio_scsi") && text.contains("path: /x"), "{text}");
     assert_eq!(merge(&VmSpec::default(), &yaml(&text)), Ok(spec));
 }
@@ -151,7 +151,7 @@ fn people_see_only_what_was_chosen() {
         vcpus: 1,
         ..VmSpec::default()
     };
-    let sparse = without_defaults(&node_of(&spec));
+    let sparse = without_defaults(&to_node(&spec));
     assert_eq!(sparse.get("name"), Some(&Node::from("web")));
     assert_eq!(
         (sparse.get("disks"), sparse.get("rng"), sparse.get("affinity")),

@@ -7,43 +7,43 @@ use prost_reflect::{
     Value,
 };
 
-use super::{Described, Node, descriptor, short_name};
+use super::{ApiMessage, Node, descriptor, short_name};
 
 /// A message, with every field.
-pub fn node_of<M: Described>(message: &M) -> Node {
+pub fn to_node<M: ApiMessage>(message: &M) -> Node {
     let described = descriptor(M::NAME);
     let message = described.and_then(|of| DynamicMessage::decode(of, message.encode_to_vec().as_slice()).ok());
-    message.map_or(Node::Null, |message| of_message(&message))
+    message.map_or(Node::Null, |message| message_to_node(&message))
 }
 
-fn of_message(message: &DynamicMessage) -> Node {
+fn message_to_node(message: &DynamicMessage) -> Node {
     let descriptor: MessageDescriptor = message.descriptor();
     let mut fields: Vec<FieldDescriptor> = descriptor.fields().collect();
     fields.sort_by_key(FieldDescriptor::number);
     // Of a oneof, only the chosen field is shown.
     let shown = fields
         .iter()
-        .filter(|field| message.has_field(field) || is_always_there(field));
+        .filter(|field| message.has_field(field) || is_always_present(field));
     Node::Mapping(
         shown
-            .map(|field| (field.name().into(), of_field(message, field)))
+            .map(|field| (field.name().into(), field_to_node(message, field)))
             .collect(),
     )
 }
 
-fn is_always_there(field: &FieldDescriptor) -> bool {
+fn is_always_present(field: &FieldDescriptor) -> bool {
     field.containing_oneof().is_none_or(|choice| choice.is_synthetic())
 }
 
-fn of_field(message: &DynamicMessage, field: &FieldDescriptor) -> Node {
+fn field_to_node(message: &DynamicMessage, field: &FieldDescriptor) -> Node {
     let is_absent = field.supports_presence() && !message.has_field(field);
     if is_absent && field.cardinality() != Cardinality::Repeated {
         return Node::Null;
     }
-    of_value(&message.get_field(field), &field.kind())
+    value_to_node(&message.get_field(field), &field.kind())
 }
 
-fn of_value(value: &Value, kind: &Kind) -> Node {
+fn value_to_node(value: &Value, kind: &Kind) -> Node {
     match value {
         Value::Bool(value) => (*value).into(),
         Value::I32(value) => (*value).into(),
@@ -59,14 +59,14 @@ fn of_value(value: &Value, kind: &Kind) -> Node {
             .collect::<String>()
             .into(),
         Value::EnumNumber(number) => match kind {
-            Kind::Enum(of) => enum_word(of, *number).into(),
+            Kind::Enum(of) => enum_name(of, *number).into(),
             _ => (*number).into(),
         },
-        Value::Message(message) => of_message(message),
-        Value::List(items) => items.iter().map(|item| of_value(item, kind)).collect(),
+        Value::Message(message) => message_to_node(message),
+        Value::List(items) => items.iter().map(|item| value_to_node(item, kind)).collect(),
         // All maps of the API have string keys and values.
         Value::Map(entries) => {
-            let text = |(key, value): (&MapKey, &Value)| Some((key.as_str()?.to_owned(), of_value(value, kind)));
+            let text = |(key, value): (&MapKey, &Value)| Some((key.as_str()?.to_owned(), value_to_node(value, kind)));
             let entries: BTreeMap<_, _> = entries.iter().filter_map(text).collect();
             Node::Mapping(entries.into_iter().map(|(key, value)| (key.into(), value)).collect())
         }
@@ -74,7 +74,7 @@ fn of_value(value: &Value, kind: &Kind) -> Node {
 }
 
 /// A newer server may use a value that this version has no name for.
-fn enum_word(of: &EnumDescriptor, number: i32) -> String {
+fn enum_name(of: &EnumDescriptor, number: i32) -> String {
     match of.get_value(number) {
         Some(value) => short_name(of, value.name()),
         None => number.to_string(),

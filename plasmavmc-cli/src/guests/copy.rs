@@ -11,48 +11,52 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{client, failed};
+use super::{client, failure_from_status};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::parse_vm;
 use crate::private_file::PrivateFile;
-use crate::progress::StepLine;
+use crate::progress::ProgressLine;
 
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// How many pieces may wait for the server.
-const WAITING: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 /// How long the server may take for a piece.
-const GOES_ON_WITHIN: Duration = Duration::from_secs(120);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The progress of a copy that takes longer is shown.
-const SHOWN_AFTER: Duration = Duration::from_secs(1);
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// Programs do not get special rights by being copied.
-const PERMISSIONS: u32 = 0o777;
+const PERMISSION_MASK: u32 = 0o777;
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]
-enum Place {
+enum CopyLocation {
     Guest { vm: String, path: String },
-    Here(PathBuf),
+    Local(PathBuf),
 }
 
-impl Place {
+impl CopyLocation {
     /// `VM:/PATH` is in a guest. A file here whose name has a colon is written as `./NAME`.
-    fn of(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         match text.split_once(':') {
-            Some((vm, path)) if parse_vm(vm).is_ok() => Place::Guest {
+            Some((vm, path)) if parse_vm(vm).is_ok() => CopyLocation::Guest {
                 vm: vm.to_owned(),
                 path: path.to_owned(),
             },
-            _ => Place::Here(text.into()),
+            _ => CopyLocation::Local(text.into()),
         }
     }
 }
 
 pub async fn run(context: &Context, from: &str, to: &str) -> Result<(), Failure> {
-    let mut progress = Shown::new(context, format!("copy {from} to {to}"));
-    match (Place::of(from), Place::of(to)) {
-        (Place::Here(file), Place::Guest { vm, path }) => put(context, &file, vm, path, &mut progress).await,
-        (Place::Guest { vm, path }, Place::Here(file)) => get(context, vm, path, file, &mut progress).await,
+    let mut progress = CopyProgress::new(context, format!("copy {from} to {to}"));
+    match (CopyLocation::parse(from), CopyLocation::parse(to)) {
+        (CopyLocation::Local(file), CopyLocation::Guest { vm, path }) => {
+            put(context, &file, vm, path, &mut progress).await
+        }
+        (CopyLocation::Guest { vm, path }, CopyLocation::Local(file)) => {
+            get(context, vm, path, file, &mut progress).await
+        }
         _ => Err(Failure::Usage(
             "exactly one path must be in a guest and the other local: specify the guest path as \
              VM:/PATH"
@@ -66,35 +70,35 @@ async fn get(
     vm: String,
     path: String,
     mut to: PathBuf,
-    progress: &mut Shown<'_>,
+    progress: &mut CopyProgress<'_>,
 ) -> Result<(), Failure> {
     if to.is_dir() {
         to.push(path.rsplit('/').next().unwrap_or_default());
     }
-    let doing = progress.doing.clone();
+    let action = progress.action.clone();
     let not_written = |error| Failure::io(format!("write {}", to.display()), error);
-    let mut pieces = context
+    let mut chunks = context
         .client
-        .follow(&doing, ReadGuestFileRequest { id: vm, path })
+        .open_stream(&action, ReadGuestFileRequest { id: vm, path })
         .await?;
     let mut file = PrivateFile::create(&to).map_err(not_written)?;
     let (mut mode, mut done_bytes, mut total_bytes) = (0, 0, 0);
     loop {
-        let Ok(piece) = timeout(GOES_ON_WITHIN, pieces.message()).await else {
-            return Err(late(&doing));
+        let Ok(chunk) = timeout(CHUNK_TIMEOUT, chunks.message()).await else {
+            return Err(timeout_failure(&action));
         };
-        let Some(piece) = piece.map_err(|status| failed(&doing, &status))? else {
+        let Some(chunk) = chunk.map_err(|status| failure_from_status(&action, &status))? else {
             break;
         };
-        file.write(&piece.data).map_err(not_written)?;
-        mode |= piece.mode;
-        total_bytes += piece.file_bytes;
-        done_bytes += piece.data.len() as u64;
+        file.write(&chunk.data).map_err(not_written)?;
+        mode |= chunk.mode;
+        total_bytes += chunk.file_bytes;
+        done_bytes += chunk.data.len() as u64;
         progress.show(done_bytes, total_bytes);
     }
-    file.keep().map_err(not_written)?;
+    file.persist().map_err(not_written)?;
     // A guest must not decide that other users of this machine may change the file.
-    let permissions = std::fs::Permissions::from_mode(mode & PERMISSIONS & !0o022);
+    let permissions = std::fs::Permissions::from_mode(mode & PERMISSION_MASK & !0o022);
     std::fs::set_permissions(&to, permissions).map_err(not_written)
 }
 
@@ -103,9 +107,9 @@ async fn put(
     from: &Path,
     vm: String,
     mut path: String,
-    progress: &mut Shown<'_>,
+    progress: &mut CopyProgress<'_>,
 ) -> Result<(), Failure> {
-    let doing = progress.doing.clone();
+    let action = progress.action.clone();
     let not_read = |error| Failure::io(format!("read {}", from.display()), error);
     let file = File::open(from).await.map_err(not_read)?;
     let found = file.metadata().await.map_err(not_read)?;
@@ -118,87 +122,87 @@ async fn put(
     let first = WriteGuestFileRequest {
         id: vm,
         path,
-        mode: found.permissions().mode() & PERMISSIONS,
+        mode: found.permissions().mode() & PERMISSION_MASK,
         data: Vec::new(),
         file_bytes: Some(found.len()),
     };
-    let mut client = client(context, &doing).await?;
-    let (pieces, queue) = mpsc::channel(WAITING);
+    let mut client = client(context, &action).await?;
+    let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
     tokio::select! {
         answer = client.write_guest_file(ReceiverStream::new(queue)) => match answer {
             Ok(_) => Ok(()),
-            Err(status) => Err(failed(&doing, &status)),
+            Err(status) => Err(failure_from_status(&action, &status)),
         },
         // What is added to the file meanwhile is not part of it.
-        failure = pass_on(file.take(found.len()), first, pieces, progress) => Err(failure),
+        failure = send_chunks(file.take(found.len()), first, chunks, progress) => Err(failure),
     }
 }
 
 /// Returns only if something is wrong: otherwise the server answers first.
-async fn pass_on(
+async fn send_chunks(
     mut file: impl AsyncRead + Unpin,
     first: WriteGuestFileRequest,
-    pieces: mpsc::Sender<WriteGuestFileRequest>,
-    progress: &mut Shown<'_>,
+    chunks: mpsc::Sender<WriteGuestFileRequest>,
+    progress: &mut CopyProgress<'_>,
 ) -> Failure {
     let (mut done_bytes, total_bytes) = (0, first.file_bytes.unwrap_or_default());
     let mut next = first;
     loop {
         done_bytes += next.data.len() as u64;
-        match timeout(GOES_ON_WITHIN, pieces.send(next)).await {
+        match timeout(CHUNK_TIMEOUT, chunks.send(next)).await {
             Ok(Ok(())) => progress.show(done_bytes, total_bytes),
             // The server has stopped reading. Its answer says why.
             Ok(Err(_)) => break,
-            Err(_) => return late(&progress.doing),
+            Err(_) => return timeout_failure(&progress.action),
         }
-        let mut data = vec![0; PIECE_BYTES];
+        let mut data = vec![0; CHUNK_BYTES];
         match file.read(&mut data).await {
             Ok(0) => break,
             Ok(count) => data.truncate(count),
-            Err(error) => return Failure::io(progress.doing.as_str(), error),
+            Err(error) => return Failure::io(progress.action.as_str(), error),
         }
         next = WriteGuestFileRequest {
             data,
             ..Default::default()
         };
     }
-    drop(pieces);
-    sleep(GOES_ON_WITHIN).await;
-    late(&progress.doing)
+    drop(chunks);
+    sleep(CHUNK_TIMEOUT).await;
+    timeout_failure(&progress.action)
 }
 
-fn late(doing: &str) -> Failure {
-    Failure::BrokeOff {
-        doing: doing.to_owned(),
-        why: format!("the server did not respond for {} s", GOES_ON_WITHIN.as_secs()),
+fn timeout_failure(action: &str) -> Failure {
+    Failure::StreamBroken {
+        action: action.to_owned(),
+        why: format!("the server did not respond for {} s", CHUNK_TIMEOUT.as_secs()),
     }
 }
 
 /// The progress, once it is worth a line.
-struct Shown<'a> {
+struct CopyProgress<'a> {
     context: &'a Context,
-    doing: String,
-    begun: Instant,
-    line: Option<StepLine>,
+    action: String,
+    started: Instant,
+    line: Option<ProgressLine>,
 }
 
-impl<'a> Shown<'a> {
-    fn new(context: &'a Context, doing: String) -> Self {
+impl<'a> CopyProgress<'a> {
+    fn new(context: &'a Context, action: String) -> Self {
         Self {
             context,
-            doing,
-            begun: Instant::now(),
+            action,
+            started: Instant::now(),
             line: None,
         }
     }
 
     fn show(&mut self, done_bytes: u64, total_bytes: u64) {
-        if self.begun.elapsed() < SHOWN_AFTER {
+        if self.started.elapsed() < PROGRESS_DELAY {
             return;
         }
-        let line = self.line.get_or_insert_with(|| StepLine::new(&self.context.screen));
-        line.say(self.doing.clone());
-        line.advance(Progress {
+        let line = self.line.get_or_insert_with(|| ProgressLine::new(&self.context.screen));
+        line.set_message(self.action.clone());
+        line.set_progress(Progress {
             done_bytes,
             total_bytes,
         });
@@ -211,20 +215,20 @@ mod tests {
 
     #[test]
     fn a_file_in_a_guest_is_told_from_one_here() {
-        let guest = |vm: &str, path: &str| Place::Guest {
+        let guest = |vm: &str, path: &str| CopyLocation::Guest {
             vm: vm.to_owned(),
             path: path.to_owned(),
         };
         let table = [
             ("web:/etc/hosts", guest("web", "/etc/hosts")),
             ("101:/srv/", guest("101", "/srv/")),
-            ("hosts", Place::Here("hosts".into())),
-            ("./a:b", Place::Here("./a:b".into())),
-            ("/srv/a:b", Place::Here("/srv/a:b".into())),
-            (":x", Place::Here(":x".into())),
+            ("hosts", CopyLocation::Local("hosts".into())),
+            ("./a:b", CopyLocation::Local("./a:b".into())),
+            ("/srv/a:b", CopyLocation::Local("/srv/a:b".into())),
+            (":x", CopyLocation::Local(":x".into())),
         ];
         for (text, expected) in table {
-            assert_eq!(Place::of(text), expected, "{text}");
+            assert_eq!(CopyLocation::parse(text), expected, "{text}");
         }
     }
 }

@@ -9,94 +9,100 @@ use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse};
 use tokio::time::timeout;
 use tonic::{Response, Streaming};
 
-use super::{client, failed};
+use super::{client, failure_from_status};
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 
 /// Servers accept requests of 1 MiB.
-const INPUT_BYTES: usize = 1_000_000;
-const ENDS_WITHIN: Duration = Duration::from_secs(60);
+const MAX_INPUT_BYTES: usize = 1_000_000;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The server gives up first, and says why.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// What a program left behind.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ExecOutput {
     pub stdout: Vec<u8>,
     pub stderr: Vec<u8>,
     /// The output was longer than the guest agent keeps.
     is_truncated: bool,
     /// `None`: the guest does not say it.
-    pub end: Option<End>,
+    pub exit: Option<End>,
 }
 
 pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<(), Failure> {
     let mut words = command.into_iter();
     let program = words.next().unwrap_or_default();
-    let doing = format!("run {program} in {vm}");
-    let within = context.timeout.unwrap_or(ENDS_WITHIN).as_secs();
+    let action = format!("run {program} in {vm}");
+    let limit_s = context.timeout.unwrap_or(DEFAULT_TIMEOUT).as_secs();
     let request = ExecInGuestRequest {
         id: vm,
         program,
         arguments: words.collect(),
         input: standard_input()?,
-        timeout_s: u32::try_from(within).unwrap_or(u32::MAX).max(1),
+        timeout_s: u32::try_from(limit_s).unwrap_or(u32::MAX).max(1),
     };
     let timeout_s = request.timeout_s;
-    let mut client = client(context, &doing).await?;
+    let mut client = client(context, &action).await?;
     let begun = async {
         let answer = client.exec_in_guest(request).await;
         answer
             .map(Response::into_inner)
-            .map_err(|status| failed(&doing, &status))
+            .map_err(|status| failure_from_status(&action, &status))
     };
-    let ended = end_of(&doing, timeout_s, begun).await.map_err(as_in_a_shell)?;
-    finish(context, &doing, &ended)
+    let output = collect_output(&action, timeout_s, begun)
+        .await
+        .map_err(with_shell_exit_code)?;
+    finish(context, &action, &output)
 }
 
 /// If the guest refused to start the program, the exit status says whether there is one.
-fn as_in_a_shell(failure: Failure) -> Failure {
+fn with_shell_exit_code(failure: Failure) -> Failure {
     match failure {
-        Failure::Answered { doing, answer } if answer.reason == "GUEST_REFUSED" => {
+        Failure::Rejected { action, answer } if answer.reason == "GUEST_REFUSED" => {
             // The guest agent says why only in words.
             let exit = match answer.message.contains("No such file or directory") {
-                true => Exit::NoProgram,
-                false => Exit::NotExecutable,
+                true => ExitKind::ProgramNotFound,
+                false => ExitKind::NotExecutable,
             };
-            Failure::NotStarted { doing, answer, exit }
+            Failure::NotStarted { action, answer, exit }
         }
         failure => failure,
     }
 }
 
-async fn end_of(
-    doing: &str,
+async fn collect_output(
+    action: &str,
     timeout_s: u32,
     begun: impl Future<Output = Result<Streaming<ExecInGuestResponse>, Failure>>,
-) -> Result<Ended, Failure> {
+) -> Result<ExecOutput, Failure> {
     let limit = Duration::from_secs(timeout_s.into()) + GRACE;
-    let broke_off = |why: String| Failure::BrokeOff {
-        doing: doing.to_owned(),
+    let broke_off = |why: String| Failure::StreamBroken {
+        action: action.to_owned(),
         why,
     };
     let read = async {
-        let (mut pieces, mut stdout, mut stderr) = (begun.await?, Vec::new(), Vec::new());
-        while let Some(piece) = pieces.message().await.map_err(|status| failed(doing, &status))? {
-            stdout.extend(piece.stdout);
-            stderr.extend(piece.stderr);
-            if let Some(end) = piece.end {
-                return Ok(Ended {
+        let (mut chunks, mut stdout, mut stderr) = (begun.await?, Vec::new(), Vec::new());
+        while let Some(chunk) = chunks
+            .message()
+            .await
+            .map_err(|status| failure_from_status(action, &status))?
+        {
+            stdout.extend(chunk.stdout);
+            stderr.extend(chunk.stderr);
+            if let Some(end) = chunk.end {
+                return Ok(ExecOutput {
                     stdout,
                     stderr,
                     is_truncated: end.output_truncated,
-                    end: end.end,
+                    exit: end.end,
                 });
             }
         }
         Err(broke_off("the server did not report an exit status".to_owned()))
     };
-    let ended = timeout(limit, read).await;
-    ended.unwrap_or_else(|_| Err(broke_off(format!("timed out after {} s", limit.as_secs()))))
+    let output = timeout(limit, read).await;
+    output.unwrap_or_else(|_| Err(broke_off(format!("timed out after {} s", limit.as_secs()))))
 }
 
 /// What the program gets to read. People at a terminal type into a console instead.
@@ -105,39 +111,42 @@ fn standard_input() -> Result<Vec<u8>, Failure> {
     if io::stdin().is_terminal() {
         return Ok(input);
     }
-    let read = io::stdin().lock().take(INPUT_BYTES as u64 + 1).read_to_end(&mut input);
+    let read = io::stdin()
+        .lock()
+        .take(MAX_INPUT_BYTES as u64 + 1)
+        .read_to_end(&mut input);
     read.map_err(|error| Failure::io("read from standard input", error))?;
-    match input.len() <= INPUT_BYTES {
+    match input.len() <= MAX_INPUT_BYTES {
         true => Ok(input),
         false => Err(Failure::Usage(format!(
-            "standard input exceeds {INPUT_BYTES} bytes: copy it as a file with 'plasmavmc guest \
+            "standard input exceeds {MAX_INPUT_BYTES} bytes: copy it as a file with 'plasmavmc guest \
              cp'"
         ))),
     }
 }
 
-fn pass_on(to: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
+fn write_output(to: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
     let written = to.write_all(bytes).and_then(|()| to.flush());
     written.map_err(|error| Failure::io("write the output of the program", error))
 }
 
 /// Prints what the program in the guest has printed, and ends this one in the same way.
-fn finish(context: &Context, doing: &str, ended: &Ended) -> Result<(), Failure> {
-    pass_on(&mut io::stdout().lock(), &ended.stdout)?;
-    pass_on(&mut io::stderr().lock(), &ended.stderr)?;
-    if ended.is_truncated {
+fn finish(context: &Context, action: &str, output: &ExecOutput) -> Result<(), Failure> {
+    write_output(&mut io::stdout().lock(), &output.stdout)?;
+    write_output(&mut io::stderr().lock(), &output.stderr)?;
+    if output.is_truncated {
         context
             .screen
-            .note("the output was truncated: it exceeded the guest agent's limit");
+            .print_note("the output was truncated: it exceeded the guest agent's limit");
     }
-    match ended.end {
+    match output.exit {
         Some(End::ExitCode(0)) => Ok(()),
         // Any exit status is possible, also those that have a meaning of their own in this program.
         Some(End::ExitCode(code)) => std::process::exit(code),
         // As a shell reports it.
         Some(End::Signal(signal)) => std::process::exit(128 + signal),
-        None => Err(Failure::BrokeOff {
-            doing: doing.to_owned(),
+        None => Err(Failure::StreamBroken {
+            action: action.to_owned(),
             why: "the guest did not report an exit status".to_owned(),
         }),
     }
@@ -167,9 +176,9 @@ mod tests {
         ] {
             let details = ErrorDetails::with_error_info(reason, "plasmavmc", []);
             let status = Status::with_error_details(Code::FailedPrecondition, message, details);
-            let failure = as_in_a_shell(Failure::refused("run nginx in web", &status));
+            let failure = with_shell_exit_code(Failure::refused("run nginx in web", &status));
             assert_eq!(failure.exit() as u8, exit, "{message}");
-            assert!(failure.for_people().contains(message), "{failure}");
+            assert!(failure.to_text().contains(message), "{failure}");
         }
     }
 }

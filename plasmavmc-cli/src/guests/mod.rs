@@ -13,75 +13,77 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::args::GuestCommand;
-use crate::client::{Channel, LARGEST_ANSWER, may_go_on};
+use crate::client::{Channel, MAX_RESPONSE_BYTES, is_retryable};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{channel_text, health_text, info_text};
 
 /// A repair takes some seconds, and longer in a guest that is busy or gets plasmavmc-agent.
-const REPAIRED_WITHIN: Duration = Duration::from_secs(300);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure> {
     match command {
         GuestCommand::Status { vm } => {
             let (health, screen) = (check(context, vm).await?, &context.screen);
-            screen.one(&health, || health_text(&health, screen.colours, screen.now_ms))?;
-            verdict(&health)
+            screen.print_one(&health, || health_text(&health, screen.colours, screen.now_ms))?;
+            require_healthy(&health)
         }
         GuestCommand::Ensure { vm } => ensure(context, vm).await,
         GuestCommand::Info { vm } => {
-            let doing = format!("get guest information for {vm}");
+            let action = format!("get guest information for {vm}");
             let request = DescribeGuestRequest { id: vm };
-            let info = context.client.ask_patiently(&doing, request).await?;
-            context.screen.one(&info, || info_text(&info))
+            let info = context.client.call_slow(&action, request).await?;
+            context.screen.print_one(&info, || info_text(&info))
         }
         GuestCommand::Exec { vm, command } => exec::run(context, vm, command).await,
         GuestCommand::Cp { from, to } => copy::run(context, &from, &to).await,
         GuestCommand::Doctor { vm } => {
             let (health, screen) = (check(context, vm).await?, &context.screen);
-            screen.one(&health, || channel_text(&health, screen.now_ms))?;
+            screen.print_one(&health, || channel_text(&health, screen.now_ms))?;
             let of_channel = |name: &str| matches!(name, "port" | "agent");
-            broken(&health, of_channel)
+            require_parts_healthy(&health, of_channel)
         }
     }
 }
 
 async fn check(context: &Context, vm: String) -> Result<GuestHealth, Failure> {
-    let doing = format!("check the guest of {vm}");
-    context.client.ask_patiently(&doing, CheckGuestRequest { id: vm }).await
+    let action = format!("check the guest of {vm}");
+    context.client.call_slow(&action, CheckGuestRequest { id: vm }).await
 }
 
 async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
-    let doing = format!("repair the guest of {vm}");
-    let mut client = client(context, &doing).await?;
-    context.screen.note(&format!("checking the guest of {vm}"));
-    let Ok(answer) = timeout(REPAIRED_WITHIN, client.repair_guest(RepairGuestRequest { id: vm })).await else {
-        let why = format!("timed out after {} s", REPAIRED_WITHIN.as_secs());
-        return Err(Failure::BrokeOff { doing, why });
+    let action = format!("repair the guest of {vm}");
+    let mut client = client(context, &action).await?;
+    context.screen.print_note(&format!("checking the guest of {vm}"));
+    let Ok(answer) = timeout(REPAIR_TIMEOUT, client.repair_guest(RepairGuestRequest { id: vm })).await else {
+        let why = format!("timed out after {} s", REPAIR_TIMEOUT.as_secs());
+        return Err(Failure::StreamBroken { action, why });
     };
-    let answer = answer.map_err(|status| failed(&doing, &status))?.into_inner();
+    let answer = answer
+        .map_err(|status| failure_from_status(&action, &status))?
+        .into_inner();
     let (health, screen) = (answer.health.clone().unwrap_or_default(), &context.screen);
-    screen.one(&answer, || {
+    screen.print_one(&answer, || {
         let mut lines: Vec<String> = answer.repaired.iter().map(|what| format!("repaired: {what}")).collect();
         lines.push(health_text(&health, screen.colours, screen.now_ms));
         lines.join("\n")
     })?;
     if !answer.not_installed.is_empty() {
         let why = &answer.not_installed;
-        screen.note(&format!(
+        screen.print_note(&format!(
             "note: plasmavmc-agent, which 'vm usage' needs, was not installed: {why}"
         ));
     }
-    verdict(&health)
+    require_healthy(&health)
 }
 
-fn verdict(health: &GuestHealth) -> Result<(), Failure> {
-    broken(health, |_| true)
+fn require_healthy(health: &GuestHealth) -> Result<(), Failure> {
+    require_parts_healthy(health, |_| true)
 }
 
 /// Fails if one of these parts is broken.
-fn broken(health: &GuestHealth, is_meant: impl Fn(&str) -> bool) -> Result<(), Failure> {
-    let parts = health.parts.iter().filter(|part| is_meant(&part.name));
+fn require_parts_healthy(health: &GuestHealth, is_selected: impl Fn(&str) -> bool) -> Result<(), Failure> {
+    let parts = health.parts.iter().filter(|part| is_selected(&part.name));
     match parts.filter(|part| part.state() == State::Broken).count() {
         0 => Ok(()),
         count => Err(Failure::Unhealthy(count)),
@@ -89,17 +91,19 @@ fn broken(health: &GuestHealth, is_meant: impl Fn(&str) -> bool) -> Result<(), F
 }
 
 /// A client of one server that can be reached. What it does is not repeated at another one, which might do it twice.
-async fn client(context: &Context, doing: &str) -> Result<GuestServiceClient<Channel>, Failure> {
-    let channel = context.client.go_round(doing, None, |channel, _| ready(Ok(channel)));
-    Ok(GuestServiceClient::new(channel.await?).max_decoding_message_size(LARGEST_ANSWER))
+async fn client(context: &Context, action: &str) -> Result<GuestServiceClient<Channel>, Failure> {
+    let channel = context
+        .client
+        .try_servers(action, None, |channel, _| ready(Ok(channel)));
+    Ok(GuestServiceClient::new(channel.await?).max_decoding_message_size(MAX_RESPONSE_BYTES))
 }
 
-fn failed(doing: &str, status: &Status) -> Failure {
-    match may_go_on(status) && status.details().is_empty() {
-        true => Failure::BrokeOff {
-            doing: doing.to_owned(),
+fn failure_from_status(action: &str, status: &Status) -> Failure {
+    match is_retryable(status) && status.details().is_empty() {
+        true => Failure::StreamBroken {
+            action: action.to_owned(),
             why: status.message().to_owned(),
         },
-        false => Failure::refused(doing, status),
+        false => Failure::refused(action, status),
     }
 }

@@ -1,6 +1,6 @@
 //! `plasmavmc image`, and the images that new disks are made from.
 
-mod send;
+mod upload;
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::{format_of_file, image_name_of_file};
 use crate::progress;
-use crate::show::{images_table, offers_table};
+use crate::show::{catalogue_table, images_table};
 
 pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure> {
     match command {
@@ -23,12 +23,12 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
         ImageCommand::List { available: true } => {
             let answer = context
                 .client
-                .ask("list available images", ListOffersRequest {})
+                .call("list available images", ListOffersRequest {})
                 .await?;
             let offers = answer.offers;
             context
                 .screen
-                .list(&offers, || offers_table(&offers, context.screen.colours))
+                .print_list(&offers, || catalogue_table(&offers, context.screen.colours))
         }
         ImageCommand::Pull(args) => {
             let format = match (&args.url, args.format) {
@@ -45,7 +45,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
             replace,
             wait,
         } => {
-            let doing = format!("create image {name}");
+            let action = format!("create image {name}");
             let request = CreateImageRequest {
                 name,
                 vm,
@@ -53,33 +53,33 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
                 replace,
                 generation: 0,
             };
-            let operation = context.client.ask(&doing, request).await?;
+            let operation = context.client.call(&action, request).await?;
             finish(context, operation, ImageFormat::Qcow2, wait).await
         }
         ImageCommand::Delete { name } => {
-            let doing = format!("delete image {name}");
+            let action = format!("delete image {name}");
             let request = DeleteImageRequest { name: name.clone() };
-            context.client.ask(&doing, request).await?;
+            context.client.call(&action, request).await?;
             context
                 .screen
-                .note(&format!("deleted image {name}; disks created from it are not affected"));
+                .print_note(&format!("deleted image {name}; disks created from it are not affected"));
             Ok(())
         }
     }
 }
 
-async fn all(context: &Context) -> Result<Vec<Image>, Failure> {
+async fn list_images(context: &Context) -> Result<Vec<Image>, Failure> {
     let request = ListImagesRequest { stale: false };
-    Ok(context.client.ask("list images", request).await?.images)
+    Ok(context.client.call("list images", request).await?.images)
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let images = all(context).await?;
+    let images = list_images(context).await?;
     let screen = &context.screen;
     if images.is_empty() {
-        screen.note("no images; to list the images that you can pull: plasmavmc image list --available");
+        screen.print_note("no images; to list the images that you can pull: plasmavmc image list --available");
     }
-    screen.list(&images, || images_table(&images, screen.colours, screen.now_ms))
+    screen.print_list(&images, || images_table(&images, screen.colours, screen.now_ms))
 }
 
 async fn pull(
@@ -89,7 +89,7 @@ async fn pull(
     format: ImageFormat,
     args: ImageArgs,
 ) -> Result<(), Failure> {
-    let doing = format!("pull image {name}");
+    let action = format!("pull image {name}");
     let request = PullImageRequest {
         name,
         url,
@@ -99,7 +99,7 @@ async fn pull(
         pool: args.pool.unwrap_or_default(),
         replace: args.replace,
     };
-    let operation = context.client.ask(&doing, request).await?;
+    let operation = context.client.call(&action, request).await?;
     finish(context, operation, format, args.wait).await
 }
 
@@ -130,7 +130,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         source: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         replace: image.replace,
     };
-    let operation = send::send(context, path, file).await?;
+    let operation = upload::send(context, path, file).await?;
     finish(context, operation, format, image.wait).await
 }
 
@@ -145,7 +145,7 @@ async fn finish(context: &Context, operation: Operation, format: ImageFormat, wa
             ended.step, ended.image
         )
     };
-    progress::finish(context, operation, wait, text).await
+    progress::wait_or_detach(context, operation, wait, text).await
 }
 
 /// Whether the disk has yet to be made from its image. One with a backing image was made earlier.
@@ -156,19 +156,19 @@ fn needs_image(disk: &Disk) -> bool {
 /// Pulls the images of added disks that the cluster does not have.
 pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failure> {
     for disk in disks.iter().filter(|disk| needs_image(disk)) {
-        if all(context).await?.iter().all(|image| image.name != disk.image) {
-            pull_for(context, disk).await?;
+        if list_images(context).await?.iter().all(|image| image.name != disk.image) {
+            pull_for_disk(context, disk).await?;
         }
     }
     Ok(())
 }
 
 /// Pulls the image of a disk into the pool of the disk. If somebody else pulls it already, this waits for it.
-async fn pull_for(context: &Context, disk: &Disk) -> Result<(), Failure> {
+async fn pull_for_disk(context: &Context, disk: &Disk) -> Result<(), Failure> {
     let name = &disk.image;
     context
         .screen
-        .note(&format!("image {name} not found in the cluster; pulling it first"));
+        .print_note(&format!("image {name} not found in the cluster; pulling it first"));
     let location = disk.location.as_ref().and_then(|location| location.location.as_ref());
     let pool = match location {
         Some(Location::Volume(volume)) => volume.pool.clone(),
@@ -179,6 +179,6 @@ async fn pull_for(context: &Context, disk: &Disk) -> Result<(), Failure> {
         pool,
         ..PullImageRequest::default()
     };
-    let operation = context.client.ask(&format!("pull image {name}"), request).await?;
-    progress::to_end(context, operation).await.map(drop)
+    let operation = context.client.call(&format!("pull image {name}"), request).await?;
+    progress::wait_for(context, operation).await.map(drop)
 }

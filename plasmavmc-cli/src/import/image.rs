@@ -16,15 +16,15 @@ use tokio::time::timeout;
 
 use super::sandbox;
 use crate::failure::Failure;
-use crate::vms::quoted_if_needed;
+use crate::vms::shell_quote_if_needed;
 
 /// So much room is needed in the directory for temporary files.
-pub const PART_BYTES: u64 = 256 << 20;
-const PIECE_BYTES: u64 = 512 << 10;
-const PART_WITHIN: Duration = Duration::from_secs(600);
+pub const SEGMENT_BYTES: u64 = 256 << 20;
+const CHUNK_BYTES: u64 = 512 << 10;
+const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-pub struct Image {
+pub struct SourceImage {
     /// The file or directory to which `qemu-img` is confined.
     readable: PathBuf,
     path: PathBuf,
@@ -35,15 +35,15 @@ pub struct Image {
 }
 
 /// The raw content of a part of an image.
-pub struct Part {
+pub struct RawSegment {
     file: File,
     start: u64,
     length: u64,
     next: u64,
 }
 
-fn failed(path: &Path, why: impl ToString) -> Failure {
-    Failure::io(format!("read {}", path.display()), io::Error::other(why.to_string()))
+fn read_error(path: &Path, reason: impl ToString) -> Failure {
+    Failure::io(format!("read {}", path.display()), io::Error::other(reason.to_string()))
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
@@ -51,12 +51,12 @@ fn modified(path: &Path) -> Option<SystemTime> {
 }
 
 /// The first sector from `offset` on.
-fn head(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
+fn read_sector(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
     let mut head = [0; 512];
     let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, offset));
     read.map(|()| head).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => failed(path, "the file is too small to be a disk image"),
-        _ => failed(path, error),
+        io::ErrorKind::UnexpectedEof => read_error(path, "the file is too small to be a disk image"),
+        _ => read_error(path, error),
     })
 }
 
@@ -64,12 +64,12 @@ fn head(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
 fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
     const DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
     let (head, length) = match format {
-        "vpc" | "vdi" => (head(path, 0)?, path.metadata().map_or(0, |it| it.len())),
+        "vpc" | "vdi" => (read_sector(path, 0)?, path.metadata().map_or(0, |it| it.len())),
         _ => return Ok(()),
     };
     let number = |at: usize| u64::from(u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
     if format == "vpc" && head.starts_with(b"conectix") && head[60..64] == DIFFERENCING {
-        return Err(failed(
+        return Err(read_error(
             path,
             "differencing disks are not supported. Merge the disk with its parent first",
         ));
@@ -77,7 +77,7 @@ fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
     // Where its data begins, the size of a block, and how many it has.
     let is_vdi = format == "vdi" && number(0x40) == 0xbeda_107f;
     if is_vdi && length < number(0x158) + number(0x178) * number(0x184) {
-        return Err(failed(path, "the file is truncated"));
+        return Err(read_error(path, "the file is truncated"));
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ fn is_extent_of(file: &Path, descriptor: &Path) -> bool {
 }
 
 /// Whether a flat extent of a VMDK is smaller than its descriptor says.
-fn is_cut_short(extent: &Value) -> bool {
+fn is_truncated(extent: &Value) -> bool {
     let length = extent["filename"]
         .as_str()
         .and_then(|file| Some(Path::new(file).metadata().ok()?.len()));
@@ -98,9 +98,9 @@ fn is_cut_short(extent: &Value) -> bool {
 
 fn file_node(path: &Path) -> Result<Value, Failure> {
     let whole = path.canonicalize().and_then(|whole| Ok((whole.metadata()?, whole)));
-    let (metadata, whole) = whole.map_err(|error| failed(path, error))?;
+    let (metadata, whole) = whole.map_err(|error| read_error(path, error))?;
     if !metadata.is_file() && !metadata.file_type().is_block_device() {
-        return Err(failed(path, "not a regular file or block device"));
+        return Err(read_error(path, "not a regular file or block device"));
     }
     let driver = if metadata.file_type().is_block_device() {
         "host_device"
@@ -110,49 +110,57 @@ fn file_node(path: &Path) -> Result<Value, Failure> {
     Ok(json!({ "driver": driver, "filename": whole.to_string_lossy() }))
 }
 
-async fn run(path: &Path, command: &mut Command, reads: &Path, writes: Option<&Path>) -> Result<Output, Failure> {
+async fn run_sandboxed(
+    path: &Path,
+    command: &mut Command,
+    reads: &Path,
+    writes: Option<&Path>,
+) -> Result<Output, Failure> {
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
     let ran = async { sandbox::spawn(command, reads, writes)?.wait_with_output().await };
-    let ran = timeout(PART_WITHIN, ran).await;
-    let output = ran.map_err(|late| failed(path, late))?;
+    let ran = timeout(QEMU_IMG_TIMEOUT, ran).await;
+    let output = ran.map_err(|late| read_error(path, late))?;
     let output =
-        output.map_err(|error| failed(path, format!("qemu-img is required (apt install qemu-utils): {error}")))?;
+        output.map_err(|error| read_error(path, format!("qemu-img is required (apt install qemu-utils): {error}")))?;
     match String::from_utf8_lossy(&output.stderr).contains("\" lock") {
-        true => Err(failed(path, "the disk is in use. Shut down its VM first")),
+        true => Err(read_error(path, "the disk is in use. Shut down its VM first")),
         false => Ok(output),
     }
 }
 
 /// Returns what it prints.
 async fn qemu_img(path: &Path, command: &mut Command, reads: &Path, writes: Option<&Path>) -> Result<Vec<u8>, Failure> {
-    let output = run(path, command, reads, writes).await?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let output = run_sandboxed(path, command, reads, writes).await?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
         true => Ok(output.stdout),
         // Before that, it repeats the block node.
-        false => Err(failed(path, said.rsplit("}': ").next().unwrap_or_default().trim())),
+        false => Err(read_error(
+            path,
+            stderr.rsplit("}': ").next().unwrap_or_default().trim(),
+        )),
     }
 }
 
-impl Image {
+impl SourceImage {
     /// `trusted` is the format that its owner's hypervisor has for it.
     pub async fn open(path: &Path, trusted: Option<&str>) -> Result<Self, Failure> {
         let file = file_node(path)?;
         let ending = path.extension().map(|ending| ending.to_string_lossy().to_lowercase());
         let format = match (trusted, ending.as_deref()) {
             (None, _) if path.to_string_lossy().ends_with("-flat.vmdk") => {
-                return Err(failed(
+                return Err(read_error(
                     path,
                     "this is a VMDK data file. Specify the small .vmdk descriptor file next to it",
                 ));
             }
             (Some(format), _) | (_, Some(format @ ("raw" | "qcow2" | "vmdk" | "vdi" | "vhdx"))) => format,
             (_, Some("vhd")) => "vpc",
-            (_, Some("img") | None) if head(path, 0)?.starts_with(b"QFI\xfb") => "qcow2",
+            (_, Some("img") | None) if read_sector(path, 0)?.starts_with(b"QFI\xfb") => "qcow2",
             (_, Some("img") | None) => "raw",
             _ => {
                 return Err(Failure::Usage(format!(
@@ -169,17 +177,17 @@ impl Image {
             node["force_size_calc"] = "current_size".into();
         }
         check_header(path, format)?;
-        Self::of(path, node, trusted.is_some()).await
+        Self::from_node(path, node, trusted.is_some()).await
     }
 
     /// A VMDK that is at this place in an archive.
-    pub async fn inside(archive: &Path, offset: u64, size: u64) -> Result<Self, Failure> {
+    pub async fn open_in_archive(archive: &Path, offset: u64, size: u64) -> Result<Self, Failure> {
         // One without a size in its header is a list of other files.
-        if head(archive, offset)?
+        if read_sector(archive, offset)?
             .strip_prefix(b"KDMV")
             .is_none_or(|rest| rest[8..16] == [0; 8])
         {
-            return Err(failed(
+            return Err(read_error(
                 archive,
                 "the archive contains a disk that is not a VMDK. Unpack it with tar, and import \
                  the .ovf file",
@@ -187,11 +195,11 @@ impl Image {
         }
         let size = size.next_multiple_of(512);
         let member = json!({ "driver": "raw", "offset": offset, "size": size, "file": file_node(archive)? });
-        Self::of(archive, json!({ "driver": "vmdk", "file": member }), false).await
+        Self::from_node(archive, json!({ "driver": "vmdk", "file": member }), false).await
     }
 
-    async fn of(path: &Path, node: Value, is_trusted: bool) -> Result<Self, Failure> {
-        let whole = path.canonicalize().map_err(|error| failed(path, error))?;
+    async fn from_node(path: &Path, node: Value, is_trusted: bool) -> Result<Self, Failure> {
+        let whole = path.canonicalize().map_err(|error| read_error(path, error))?;
         let readable = match whole.parent() {
             _ if is_trusted => PathBuf::from("/"),
             // Its data may be in files beside it.
@@ -201,7 +209,7 @@ impl Image {
         let (modified, mut command) = (modified(path), Command::new("qemu-img"));
         command.args(["info", "--output=json"]).arg(format!("json:{node}"));
         let info: Value = serde_json::from_slice(&qemu_img(path, &mut command, &readable, None).await?)
-            .map_err(|error| failed(path, error))?;
+            .map_err(|error| read_error(path, error))?;
         let details = &info["format-specific"]["data"];
         let is_member = node["file"]["driver"] == "raw";
         let extents = details["extents"].as_array().filter(|_| !is_member);
@@ -212,24 +220,24 @@ impl Image {
             .or(info["backing-filename"].as_str())
             .or(details["data-file"].as_str());
         if let Some(other) = other.filter(|_| !is_trusted) {
-            let why = format!(
+            let reason = format!(
                 "the disk depends on the file {other:?}, as a snapshot does. If you trust the \
                  disk, flatten it and import the result: qemu-img convert -O qcow2 {} whole.qcow2",
-                quoted_if_needed(&path.to_string_lossy())
+                shell_quote_if_needed(&path.to_string_lossy())
             );
-            return Err(failed(path, why));
+            return Err(read_error(path, reason));
         }
-        if extents.iter().any(is_cut_short) {
-            return Err(failed(path, "the disk's data file is truncated"));
+        if extents.iter().any(is_truncated) {
+            return Err(read_error(path, "the disk's data file is truncated"));
         }
         let mut command = Command::new("qemu-img");
         command.args(["check", "-q"]).arg(format!("json:{node}"));
         // It wastes space, or its format has no check.
         if !matches!(
-            run(path, &mut command, &readable, None).await?.status.code(),
+            run_sandboxed(path, &mut command, &readable, None).await?.status.code(),
             Some(0 | 3 | 63)
         ) {
-            return Err(failed(
+            return Err(read_error(
                 path,
                 "the file is damaged or truncated: run 'qemu-img check' for details",
             ));
@@ -240,17 +248,17 @@ impl Image {
             readable,
             modified,
             node,
-            size_bytes: size_bytes.ok_or_else(|| failed(path, "the disk is empty"))?,
+            size_bytes: size_bytes.ok_or_else(|| read_error(path, "the disk is empty"))?,
         })
     }
 
     /// Whether the guest comes from a hypervisor with virtio devices, as far as the format shows.
-    pub fn is_of_qemu(&self) -> bool {
+    pub fn is_qemu_format(&self) -> bool {
         self.node["driver"] == "raw" || self.node["driver"] == "qcow2"
     }
 
-    pub async fn part(&self, start: u64) -> Result<Part, Failure> {
-        let length = PART_BYTES.min(self.size_bytes - start);
+    pub async fn read_segment(&self, start: u64) -> Result<RawSegment, Failure> {
+        let length = SEGMENT_BYTES.min(self.size_bytes - start);
         let node = json!({ "driver": "raw", "offset": start, "size": length, "file": self.node });
         let raw = tempfile::NamedTempFile::new().map_err(|error| Failure::io("create a temporary file", error))?;
         let mut command = Command::new("qemu-img");
@@ -259,7 +267,7 @@ impl Image {
             .arg(format!("json:{node}"))
             .arg(raw.path());
         qemu_img(&self.path, &mut command, &self.readable, Some(raw.path())).await?;
-        Ok(Part {
+        Ok(RawSegment {
             file: raw.into_file(),
             start,
             length,
@@ -272,20 +280,20 @@ impl Image {
         let is_same = modified(&self.path) == self.modified;
         is_same
             .then_some(())
-            .ok_or_else(|| failed(&self.path, "the disk changed during the import. Shut down its VM first"))
+            .ok_or_else(|| read_error(&self.path, "the disk changed during the import. Shut down its VM first"))
     }
 }
 
-impl Part {
+impl RawSegment {
     /// The next piece that has data, and where it is in the disk.
     pub fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
         let at = match seek(&self.file, SeekFrom::Data(self.next)) {
             Err(rustix::io::Errno::NXIO) => return Ok(None),
             found => found?,
         };
-        let mut piece = vec![0; PIECE_BYTES.min(self.length - at) as usize];
-        self.file.read_exact_at(&mut piece, at)?;
-        self.next = at + piece.len() as u64;
-        Ok(Some((self.start + at, piece)))
+        let mut chunk = vec![0; CHUNK_BYTES.min(self.length - at) as usize];
+        self.file.read_exact_at(&mut chunk, at)?;
+        self.next = at + chunk.len() as u64;
+        Ok(Some((self.start + at, chunk)))
     }
 }

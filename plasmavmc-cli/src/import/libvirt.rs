@@ -3,65 +3,71 @@
 use plasmavmc_proto::api::{DiskBus, Firmware};
 use roxmltree::Node;
 
-use super::described::{Described, DiskFile, all, attribute, child, size_mb, text};
+use super::definition::{DiskFile, VmDefinition, attribute, child, descendants, size_mb, text};
 use crate::convert::{LAN, PRIVATE};
 
-pub fn read(domain: Node<'_, '_>) -> Result<Described, String> {
-    let mut found = Described::named(text(domain, "name"));
-    text(domain, "uuid").clone_into(&mut found.uuid);
+pub fn read(domain: Node<'_, '_>) -> Result<VmDefinition, String> {
+    let mut definition = VmDefinition::named(text(domain, "name"));
+    text(domain, "uuid").clone_into(&mut definition.uuid);
     let unit = Some(attribute(child(domain, "memory"), "unit")).filter(|unit| !unit.is_empty());
-    found.vm.memory_mb = size_mb(text(domain, "memory"), unit.unwrap_or("KiB"))?;
+    definition.vm.memory_mb = size_mb(text(domain, "memory"), unit.unwrap_or("KiB"))?;
     let counts = [attribute(child(domain, "vcpu"), "current"), text(domain, "vcpu")];
-    found.vm.vcpus = counts.iter().find_map(|count| count.parse().ok()).unwrap_or(1);
-    board(&mut found, child(domain, "os").ok_or("missing <os> element")?)?;
+    definition.vm.vcpus = counts.iter().find_map(|count| count.parse().ok()).unwrap_or(1);
+    read_os(&mut definition, child(domain, "os").ok_or("missing <os> element")?)?;
     let mut order = Vec::new();
     for device in child(domain, "devices").iter().flat_map(Node::children) {
         match device.tag_name().name() {
             "disk" if matches!(attribute(device, "device"), "" | "disk") => {
-                disk(&mut found, device)?;
-                let place = attribute(child(device, "boot"), "order").parse::<u32>().ok();
-                order.extend(place.zip(found.vm.disks.last().map(|disk| disk.name.clone())));
+                read_disk(&mut definition, device)?;
+                let boot_index = attribute(child(device, "boot"), "order").parse::<u32>().ok();
+                order.extend(boot_index.zip(definition.vm.disks.last().map(|disk| disk.name.clone())));
             }
-            "disk" if attribute(device, "device") == "lun" => found.devices.push("a SCSI device".to_owned()),
-            "disk" => found
+            "disk" if attribute(device, "device") == "lun" => {
+                definition.unsupported_devices.push("a SCSI device".to_owned())
+            }
+            "disk" => definition
                 .notes
                 .push(format!("the {} drive is not imported", attribute(device, "device"))),
-            "interface" => card(&mut found, device),
-            kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => found.devices.push(format!("<{kind}>")),
+            "interface" => read_nic(&mut definition, device),
+            kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => {
+                definition.unsupported_devices.push(format!("<{kind}>"))
+            }
             _ => {}
         }
     }
     order.sort();
-    found.vm.boot_order = order.into_iter().map(|(_, disk)| disk).collect();
-    Ok(found)
+    definition.vm.boot_order = order.into_iter().map(|(_, disk)| disk).collect();
+    Ok(definition)
 }
 
-fn board(found: &mut Described, os: Node<'_, '_>) -> Result<(), String> {
+fn read_os(definition: &mut VmDefinition, os: Node<'_, '_>) -> Result<(), String> {
     let (system, arch) = (child(os, "type"), attribute(child(os, "type"), "arch"));
     if text(os, "type") != "hvm" || !["", "x86_64", "i686"].contains(&arch) {
         return Err("only fully virtualized x86 VMs are supported".to_owned());
     }
     let is_q35 = attribute(system, "machine").contains("q35");
     if !is_q35 {
-        "pc".clone_into(&mut found.vm.machine);
+        "pc".clone_into(&mut definition.vm.machine);
     }
     if child(os, "kernel").is_some() {
-        found.devices.push("a <kernel> from its host".to_owned());
+        definition
+            .unsupported_devices
+            .push("a <kernel> from its host".to_owned());
     }
     if attribute(os, "firmware") == "efi" || attribute(child(os, "loader"), "type") == "pflash" {
         let has_keys = |it: Node<'_, '_>| (attribute(it, "name"), attribute(it, "enabled")) == ("enrolled-keys", "yes");
         // Whether it is on is in the variables, but only this firmware can enforce it.
-        let is_secure = attribute(child(os, "loader"), "secure") == "yes" || all(os, "feature").any(has_keys);
-        found.vm.set_firmware(match is_secure && is_q35 {
+        let is_secure = attribute(child(os, "loader"), "secure") == "yes" || descendants(os, "feature").any(has_keys);
+        definition.vm.set_firmware(match is_secure && is_q35 {
             true => Firmware::UefiSecureBoot,
             false => Firmware::Uefi,
         });
-        found.uefi_vars = Some(text(os, "nvram")).filter(|path| !path.is_empty()).map(Into::into);
+        definition.uefi_vars = Some(text(os, "nvram")).filter(|path| !path.is_empty()).map(Into::into);
     }
     Ok(())
 }
 
-fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
+fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), String> {
     let (source, target) = (child(disk, "source"), child(disk, "target"));
     let name = attribute(target, "dev");
     let path = ["file", "dev"]
@@ -74,7 +80,11 @@ fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
              path in <source file='...'/>"
         )
     })?;
-    if all(disk, "encryption").chain(all(disk, "slice")).next().is_some() {
+    if descendants(disk, "encryption")
+        .chain(descendants(disk, "slice"))
+        .next()
+        .is_some()
+    {
         return Err(format!(
             "disk {name} is encrypted by the host, or is a slice of a file. Convert it to a plain \
              file first"
@@ -85,33 +95,39 @@ fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
         "scsi" => DiskBus::VirtioScsi,
         "sata" => DiskBus::Sata,
         other => {
-            found.notes.push(format!("disk {name} is on SATA instead of {other}"));
+            definition
+                .notes
+                .push(format!("disk {name} is on SATA instead of {other}"));
             DiskBus::Sata
         }
     };
     if child(disk, "shareable").or(child(disk, "readonly")).is_some() {
-        found
+        definition
             .notes
             .push(format!("disk {name} is imported as a private, writable copy"));
     }
     // As libvirt does, because a guest could write the header of another format into a raw disk.
     let format = Some(attribute(child(disk, "driver"), "type")).filter(|format| !format.is_empty());
     let (path, format) = (path.into(), Some(format.unwrap_or("raw").to_owned()));
-    found.add_disk(bus, 0, Some(DiskFile { path, format }));
+    definition.add_disk(bus, 0, Some(DiskFile { path, format }));
     Ok(())
 }
 
-fn card(found: &mut Described, card: Node<'_, '_>) {
+fn read_nic(definition: &mut VmDefinition, card: Node<'_, '_>) {
     let network = match (attribute(card, "type"), attribute(child(card, "source"), "network")) {
-        ("hostdev", _) => return found.devices.push("a passthrough network card".to_owned()),
+        ("hostdev", _) => {
+            return definition
+                .unsupported_devices
+                .push("a passthrough network card".to_owned());
+        }
         ("user", _) | ("network", "default") => PRIVATE,
         _ => LAN,
     };
     if child(card, "vlan").is_some() {
-        found
+        definition
             .notes
             .push("the VLAN tag is not imported; use --network to select a network in that VLAN".to_owned());
     }
     let (model, mac) = (child(card, "model"), child(card, "mac"));
-    found.add_nic(network, attribute(model, "type"), attribute(mac, "address"));
+    definition.add_nic(network, attribute(model, "type"), attribute(mac, "address"));
 }

@@ -7,7 +7,7 @@
 //! ```
 //! Must never: change the files of the original.
 
-mod described;
+mod definition;
 mod file;
 mod image;
 mod libvirt;
@@ -37,7 +37,7 @@ pub async fn run(context: &Context, command: ImportCommand) -> Result<(), Failur
 }
 
 /// Applies the options, and says what will be different. Refuses an original with devices that cannot come along.
-async fn adapt(
+async fn apply_options(
     context: &Context,
     vm: &mut CreateVmRequest,
     (original, devices, notes): (&str, &[String], &[String]),
@@ -60,7 +60,7 @@ async fn adapt(
     for (nic, network) in vm.nics.iter_mut().zip(args.network.iter().cycle()) {
         nic.network = Some(api::nic::Network::Named(network.clone()));
     }
-    let tell = |note: &String| context.screen.note(&format!("note: {note}"));
+    let tell = |note: &String| context.screen.print_note(&format!("note: {note}"));
     notes.iter().for_each(tell);
     let others = all_vms(context, ListVmsRequest::default()).await?;
     if others.iter().any(|other| other.vmid == vm.vmid) {
@@ -72,7 +72,7 @@ async fn adapt(
     Ok(())
 }
 
-fn arrived(vm: &CreateVmRequest) -> String {
+fn imported_message(vm: &CreateVmRequest) -> String {
     match vm.powered_off {
         true => format!("{} was imported and is stopped", vm.name),
         false => format!("{} was imported and is starting", vm.name),

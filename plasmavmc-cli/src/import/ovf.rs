@@ -6,7 +6,7 @@ use plasmavmc_proto::api::{DiskBus, Firmware};
 use plasmavmc_types::MacAddress;
 use roxmltree::Node;
 
-use super::described::{Described, DiskFile, all, attribute, child, size_mb, text};
+use super::definition::{DiskFile, VmDefinition, attribute, child, descendants, size_mb, text};
 use crate::convert::PRIVATE;
 
 // The values of ResourceType.
@@ -16,14 +16,14 @@ const ETHERNET: &str = "10";
 const DISK_DRIVE: &str = "17";
 const LOGICAL_DISK: &str = "31";
 
-pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
+pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<VmDefinition, String> {
     let system =
         child(envelope, "VirtualSystem").ok_or("the file contains no VM, or several: export each VM separately")?;
     let names = [text(system, "Name"), attribute(system, "id")];
-    let mut found = Described::named(names.iter().find(|name| !name.is_empty()).unwrap_or(&"vm"));
+    let mut definition = VmDefinition::named(names.iter().find(|name| !name.is_empty()).unwrap_or(&"vm"));
     let hardware = child(system, "VirtualHardwareSection").ok_or("missing VirtualHardwareSection")?;
     // An appliance may come in several sizes.
-    let sizes = || all(envelope, "Configuration");
+    let sizes = || descendants(envelope, "Configuration");
     let size = attribute(
         sizes()
             .find(|it| attribute(*it, "default") == "true")
@@ -38,62 +38,66 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
     // The guest boots from the first disk of the first controller.
     items.sort_by_key(|item| ["Parent", "AddressOnParent"].map(|name| text(*item, name).parse::<u32>().ok()));
     // VirtualBox has the addresses of its cards in a section of its own.
-    let mut adapters = all(system, "Adapter").filter(|it| attribute(*it, "enabled") == "true");
+    let mut adapters = descendants(system, "Adapter").filter(|it| attribute(*it, "enabled") == "true");
     for item in items {
         let (quantity, subtype) = (text(item, "VirtualQuantity"), text(item, "ResourceSubType"));
         match text(item, "ResourceType") {
             PROCESSOR => {
-                found.vm.vcpus = quantity
+                definition.vm.vcpus = quantity
                     .parse()
                     .map_err(|_| format!("invalid number of vCPUs {quantity:?}"))?
             }
-            MEMORY => found.vm.memory_mb = size_mb(quantity, text(item, "AllocationUnits"))?,
+            MEMORY => definition.vm.memory_mb = size_mb(quantity, text(item, "AllocationUnits"))?,
             ETHERNET => {
                 let given = [text(item, "Address"), attribute(adapters.next(), "MACAddress")];
-                found.add_nic(PRIVATE, subtype, &given.into_iter().find_map(mac).unwrap_or_default());
+                definition.add_nic(
+                    PRIVATE,
+                    subtype,
+                    &given.into_iter().find_map(parse_mac).unwrap_or_default(),
+                );
             }
-            DISK_DRIVE | LOGICAL_DISK => disk(&mut found, envelope, text(item, "HostResource"))?,
+            DISK_DRIVE | LOGICAL_DISK => read_disk(&mut definition, envelope, text(item, "HostResource"))?,
             _ if subtype.contains("tpm") || subtype.contains("passthrough") && !subtype.contains("cdrom") => {
-                found.devices.push(subtype.to_owned());
+                definition.unsupported_devices.push(subtype.to_owned());
             }
             _ => {}
         }
     }
     let of_vmware =
-        all(hardware, "Config").any(|it| (attribute(it, "key"), attribute(it, "value")) == ("firmware", "efi"));
-    if of_vmware || all(system, "Firmware").any(|it| attribute(it, "type").starts_with("EFI")) {
-        found.vm.set_firmware(Firmware::Uefi);
+        descendants(hardware, "Config").any(|it| (attribute(it, "key"), attribute(it, "value")) == ("firmware", "efi"));
+    if of_vmware || descendants(system, "Firmware").any(|it| attribute(it, "type").starts_with("EFI")) {
+        definition.vm.set_firmware(Firmware::Uefi);
     }
-    if all(system, "TrustedPlatformModule").any(|it| !matches!(attribute(it, "type"), "" | "None")) {
-        found.devices.push("a TPM".to_owned());
+    if descendants(system, "TrustedPlatformModule").any(|it| !matches!(attribute(it, "type"), "" | "None")) {
+        definition.unsupported_devices.push("a TPM".to_owned());
     }
-    if all(system, "Property").next().is_some() {
+    if descendants(system, "Property").next().is_some() {
         let note = "appliance properties, such as a password or an address, are not passed to the guest";
-        found.notes.push(note.to_owned());
+        definition.notes.push(note.to_owned());
     }
-    Ok(found)
+    Ok(definition)
 }
 
 /// With colons between its digits, or without.
-fn mac(text: &str) -> Option<String> {
+fn parse_mac(text: &str) -> Option<String> {
     let digits = Some(text.replace(':', "")).filter(|digits| digits.len() == 12)?;
     let [.., a, b, c, d, e, f] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
     Some(MacAddress::new([a, b, c, d, e, f]).ok()?.to_string())
 }
 
 /// `resource` is of the form `ovf:/disk/ID`.
-fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Result<(), String> {
+fn read_disk<'a>(definition: &mut VmDefinition, envelope: Node<'a, 'a>, resource: &str) -> Result<(), String> {
     let id = resource.rsplit('/').next().unwrap_or_default();
-    let disk = all(envelope, "Disk").find(|disk| attribute(*disk, "diskId") == id);
+    let disk = descendants(envelope, "Disk").find(|disk| attribute(*disk, "diskId") == id);
     let disk = disk.ok_or_else(|| format!("disk {resource:?} is not defined"))?;
     // A guest from there may have no driver for virtio.
     let (bus, reference) = (DiskBus::Sata, attribute(disk, "fileRef"));
     let size_mb = size_mb(attribute(disk, "capacity"), attribute(disk, "capacityAllocationUnits"));
     if reference.is_empty() {
-        found.add_disk(bus, size_mb?, None);
+        definition.add_disk(bus, size_mb?, None);
         return Ok(());
     }
-    let file = all(envelope, "File").find(|file| attribute(*file, "id") == reference);
+    let file = descendants(envelope, "File").find(|file| attribute(*file, "id") == reference);
     let name = attribute(file, "href");
     if name.is_empty() || name.contains('/') || name.contains(char::is_control) {
         return Err(format!("disk {name:?} must be a file in the same directory"));
@@ -108,6 +112,6 @@ fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Re
         return Err(format!("cannot determine the format of disk {name} from its name"));
     }
     let (path, format) = (name.into(), None);
-    found.add_disk(bus, size_mb.unwrap_or(0), Some(DiskFile { path, format }));
+    definition.add_disk(bus, size_mb.unwrap_or(0), Some(DiskFile { path, format }));
     Ok(())
 }

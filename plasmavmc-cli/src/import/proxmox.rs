@@ -10,34 +10,35 @@ use std::cell::Cell;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::Progress;
 
-use super::proxmox_host::{Read, Source, Volume};
-use super::upload::Upload;
-use super::{UEFI_VARS_BYTES, adapt, arrived};
+use super::proxmox_host::{ProxmoxVm, RemoteVolume, VolumeFrame};
+use super::upload::VmUpload;
+use super::{UEFI_VARS_BYTES, apply_options, imported_message};
 use crate::args::{ArrivalArgs, ProxmoxArgs};
 use crate::context::Context;
-use crate::convert::{Moving, moving};
+use crate::convert::{ProxmoxImport, prepare_import};
 use crate::failure::Failure;
-use crate::progress::{StepLine, interruptible};
+use crate::progress::{ProgressLine, interruptible};
 use crate::vms::confirm;
 
 pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
-    let source = Source {
+    let source = ProxmoxVm {
         login: args.login.clone(),
         id: args.id,
     };
-    let (there, screen) = (format!("VM {} on {}", args.id, args.login), &context.screen);
+    let (source_label, screen) = (format!("VM {} on {}", args.id, args.login), &context.screen);
     let config = source.config().await?;
-    let mut plan = moving(args.id, &config).map_err(|problem| Failure::Usage(format!("{there}: {problem}")))?;
-    adapt(
+    let mut plan =
+        prepare_import(args.id, &config).map_err(|problem| Failure::Usage(format!("{source_label}: {problem}")))?;
+    apply_options(
         context,
         &mut plan.vm,
-        (&there, &plan.devices, &plan.notes),
+        (&source_label, &plan.unsupported_devices, &plan.notes),
         &args.arrival,
     )
     .await?;
-    let runs = !source.is_stopped().await?;
-    if runs && !args.yes {
-        confirm(&format!("Copy {there}, then shut down the source VM?"))?;
+    let is_running = !source.is_stopped().await?;
+    if is_running && !args.yes {
+        confirm(&format!("Copy {source_label}, then shut down the source VM?"))?;
     }
     let is_stopped = Cell::new(false);
     let remains = format!(
@@ -45,11 +46,11 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
          Proxmox host",
         args.id
     );
-    let copies = copy(context, &source, (&plan, &args.arrival), (runs, &is_stopped));
+    let copies = copy_disks(context, &source, (&plan, &args.arrival), (is_running, &is_stopped));
     let upload = match interruptible(context, &remains, copies).await {
         Ok(upload) => upload,
         Err(failure) if is_stopped.get() => {
-            start_again(context, &source, &there).await;
+            restart_source(context, &source, &source_label).await;
             return Err(failure);
         }
         Err(failure) => return Err(failure),
@@ -58,15 +59,18 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     // From here on it may exist, so the original is not started again.
     let ended = upload.complete().await;
     let ended = ended.inspect_err(|_| {
-        screen.note(&format!(
-            "{there} is stopped. Start it only if VM {name} does not exist in this cluster"
+        screen.print_note(&format!(
+            "{source_label} is stopped. Start it only if VM {name} does not exist in this cluster"
         ))
     })?;
-    screen.one(&ended, || {
-        format!("{}; {there} is stopped and otherwise unchanged", arrived(&plan.vm))
+    screen.print_one(&ended, || {
+        format!(
+            "{}; {source_label} is stopped and otherwise unchanged",
+            imported_message(&plan.vm)
+        )
     })?;
     if plan.starts_at_boot {
-        screen.note(&format!(
+        screen.print_note(&format!(
             "the source VM is still set to start at boot. Disable this on the Proxmox host: qm \
              set {} --onboot 0",
             args.id
@@ -75,49 +79,49 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn start_again(context: &Context, source: &Source, there: &str) {
+async fn restart_source(context: &Context, source: &ProxmoxVm, source_label: &str) {
     let (screen, id) = (&context.screen, source.id);
     if source.is_stopped().await.unwrap_or(false) {
-        screen.note(&format!("restarting {there}"));
-        source.start().await.unwrap_or_else(|also| screen.failure(&also));
+        screen.print_note(&format!("restarting {source_label}"));
+        source.start().await.unwrap_or_else(|also| screen.print_error(&also));
     } else {
-        screen.note(&format!(
-            "shutdown of {there} was already requested. If the VM stops, start it on the Proxmox \
+        screen.print_note(&format!(
+            "shutdown of {source_label} was already requested. If the VM stops, start it on the Proxmox \
              host: qm start {id}"
         ));
     }
 }
 
 /// Sends everything but the last message.
-async fn copy(
+async fn copy_disks(
     context: &Context,
-    source: &Source,
-    (plan, args): (&Moving, &ArrivalArgs),
-    (runs, is_stopped): (bool, &Cell<bool>),
-) -> Result<Upload, Failure> {
-    let mut upload = Upload::begin(context, &plan.vm, &plan.uuid, args).await?;
-    let mut line = StepLine::new(&context.screen);
+    source: &ProxmoxVm,
+    (plan, args): (&ProxmoxImport, &ArrivalArgs),
+    (is_running, is_stopped): (bool, &Cell<bool>),
+) -> Result<VmUpload, Failure> {
+    let mut upload = VmUpload::begin(context, &plan.vm, &plan.uuid, args).await?;
+    let mut line = ProgressLine::new(&context.screen);
     let mut disks = Vec::new();
     for ((_, volume), disk) in plan.volumes.iter().zip(&plan.vm.disks) {
         disks.push((disk, source.open(volume)?));
     }
-    if runs {
+    if is_running {
         for (disk, volume) in &mut disks {
-            line.say(format!("copying {} while the VM is running", disk.name));
-            pass(&mut upload, disk, volume, false, &mut line).await?;
+            line.set_message(format!("copying {} while the VM is running", disk.name));
+            copy_pass(&mut upload, disk, volume, false, &mut line).await?;
         }
         upload.confirm().await?;
-        line.say("shutting down the source VM".to_owned());
+        line.set_message("shutting down the source VM".to_owned());
         is_stopped.set(true);
         source.shut_down().await?;
     }
     for (disk, volume) in &mut disks {
-        line.say(format!(
+        line.set_message(format!(
             "copying {} of {}",
-            if runs { "changed blocks" } else { "all" },
+            if is_running { "changed blocks" } else { "all" },
             disk.name
         ));
-        pass(&mut upload, disk, volume, true, &mut line).await?;
+        copy_pass(&mut upload, disk, volume, true, &mut line).await?;
     }
     if let Some(volume) = &plan.uefi_vars {
         upload.write_uefi_vars(read_vars(source.open(volume)?).await?).await?;
@@ -128,7 +132,7 @@ async fn copy(
             "the source VM was started during the import, so the copy is incomplete".to_owned(),
         ));
     }
-    let now = moving(source.id, &source.config().await?).ok();
+    let now = prepare_import(source.id, &source.config().await?).ok();
     if now.is_none_or(|now| now.volumes != plan.volumes || now.uefi_vars != plan.uefi_vars) {
         return Err(Failure::Usage(
             "the disk configuration of the source VM changed during the import: import it again".to_owned(),
@@ -137,30 +141,30 @@ async fn copy(
     upload.confirm().await.map(|()| upload)
 }
 
-async fn read_vars(mut volume: Volume) -> Result<Vec<u8>, Failure> {
+async fn read_vars(mut volume: RemoteVolume) -> Result<Vec<u8>, Failure> {
     let mut vars = vec![0; UEFI_VARS_BYTES];
     volume.begin_pass(true).await?;
-    while let Read::Block { offset, data } = volume.next().await? {
+    while let VolumeFrame::Block { offset, data } = volume.next().await? {
         let rest = vars.iter_mut().skip(usize::try_from(offset).unwrap_or(usize::MAX));
         rest.zip(data).for_each(|(byte, read)| *byte = read);
     }
     Ok(vars)
 }
 
-async fn pass(
-    upload: &mut Upload,
+async fn copy_pass(
+    upload: &mut VmUpload,
     disk: &api::Disk,
-    volume: &mut Volume,
+    volume: &mut RemoteVolume,
     is_last: bool,
-    line: &mut StepLine,
+    line: &mut ProgressLine,
 ) -> Result<(), Failure> {
     let total_bytes = disk.size_mb << 20;
     volume.begin_pass(is_last).await?;
     loop {
         let (offset, data) = match volume.next().await? {
-            Read::Block { offset, data } => (offset, data),
-            Read::End { size_bytes } if size_bytes <= total_bytes => return Ok(()),
-            Read::End { .. } => {
+            VolumeFrame::Block { offset, data } => (offset, data),
+            VolumeFrame::End { size_bytes } if size_bytes <= total_bytes => return Ok(()),
+            VolumeFrame::End { .. } => {
                 let name = &disk.name;
                 return Err(Failure::Usage(format!(
                     "disk {name} is larger than its configured size: run 'qm rescan' on the \
@@ -168,7 +172,7 @@ async fn pass(
                 )));
             }
         };
-        line.advance(Progress {
+        line.set_progress(Progress {
             done_bytes: offset,
             total_bytes,
         });

@@ -10,29 +10,29 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::failure::Failure;
-use crate::vms::quoted;
+use crate::vms::shell_quote;
 
-const READ_VOLUME: &str = include_str!("read_volume.pl");
+const READ_VOLUME_SCRIPT: &str = include_str!("read_volume.pl");
 /// For a guest to shut down, for somebody to type a password, and for the next block.
-const PATIENCE: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SSH_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_BLOCK_BYTES: u32 = 512 * 1024;
 
 #[derive(Debug)]
-pub struct Source {
+pub struct ProxmoxVm {
     pub login: String,
     pub id: u32,
 }
 
 /// A volume there, which remembers what it has sent.
 #[derive(Debug)]
-pub struct Volume {
+pub struct RemoteVolume {
     name: String,
     child: Child,
     output: BufReader<ChildStdout>,
 }
 
-pub enum Read {
+pub enum VolumeFrame {
     /// Without data, it only says how far the pass is.
     Block {
         offset: u64,
@@ -43,7 +43,7 @@ pub enum Read {
     },
 }
 
-impl Source {
+impl ProxmoxVm {
     fn ssh(&self, command: &str) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-o", "ServerAliveInterval=15", "--", &self.login, command]);
@@ -51,21 +51,21 @@ impl Source {
         ssh
     }
 
-    fn failed(&self, command: &str, why: impl ToString) -> Failure {
+    fn command_error(&self, command: &str, reason: impl ToString) -> Failure {
         Failure::io(
             format!("run '{command}' on {}", self.login),
-            std::io::Error::other(why.to_string()),
+            std::io::Error::other(reason.to_string()),
         )
     }
 
     async fn run(&self, command: &str) -> Result<String, Failure> {
-        let ran = timeout(2 * PATIENCE, self.ssh(command).stdin(Stdio::null()).output()).await;
+        let ran = timeout(2 * SSH_TIMEOUT, self.ssh(command).stdin(Stdio::null()).output()).await;
         let output = ran
-            .map_err(|late| self.failed(command, late))?
-            .map_err(|error| self.failed(command, error))?;
+            .map_err(|late| self.command_error(command, late))?
+            .map_err(|error| self.command_error(command, error))?;
         match output.status.success() {
             true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => Err(self.failed(command, String::from_utf8_lossy(&output.stderr).trim())),
+            false => Err(self.command_error(command, String::from_utf8_lossy(&output.stderr).trim())),
         }
     }
 
@@ -78,17 +78,17 @@ impl Source {
     }
 
     pub async fn shut_down(&self) -> Result<(), Failure> {
-        let (command, begun) = (
-            format!("qm shutdown {} --timeout {}", self.id, PATIENCE.as_secs()),
+        let (command, started) = (
+            format!("qm shutdown {} --timeout {}", self.id, SSH_TIMEOUT.as_secs()),
             Instant::now(),
         );
         self.run(&command).await?;
         // For a VM under its HA, Proxmox only takes the request.
         while !self.is_stopped().await? {
-            if begun.elapsed() > PATIENCE {
-                return Err(self.failed(&command, "the VM is still running"));
+            if started.elapsed() > SSH_TIMEOUT {
+                return Err(self.command_error(&command, "the VM is still running"));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -97,24 +97,27 @@ impl Source {
         self.run(&format!("qm start {}", self.id)).await.map(drop)
     }
 
-    pub fn open(&self, volume: &str) -> Result<Volume, Failure> {
+    pub fn open(&self, volume: &str) -> Result<RemoteVolume, Failure> {
         // Not guessed from the content, because a guest could write the header of another format into a raw disk.
         let format = ["qcow2", "vmdk"]
             .into_iter()
             .find(|ending| volume.ends_with(&format!(".{ending}")));
         let command = format!(
             "perl -e {} -- {} {}",
-            quoted(READ_VOLUME),
-            quoted(volume),
+            shell_quote(READ_VOLUME_SCRIPT),
+            shell_quote(volume),
             format.unwrap_or("raw")
         );
         let mut child = self
             .ssh(&command)
             .stdin(Stdio::piped())
             .spawn()
-            .map_err(|error| self.failed("perl", error))?;
-        let output = child.stdout.take().ok_or_else(|| self.failed("perl", "no output"))?;
-        Ok(Volume {
+            .map_err(|error| self.command_error("perl", error))?;
+        let output = child
+            .stdout
+            .take()
+            .ok_or_else(|| self.command_error("perl", "no output"))?;
+        Ok(RemoteVolume {
             name: volume.to_owned(),
             child,
             output: BufReader::new(output),
@@ -122,11 +125,11 @@ impl Source {
     }
 }
 
-impl Volume {
-    fn broke_off(&self, why: impl ToString) -> Failure {
+impl RemoteVolume {
+    fn read_error(&self, reason: impl ToString) -> Failure {
         Failure::io(
             format!("read volume {}", self.name),
-            std::io::Error::other(why.to_string()),
+            std::io::Error::other(reason.to_string()),
         )
     }
 
@@ -136,17 +139,20 @@ impl Volume {
         let Some(input) = &mut self.child.stdin else {
             return Ok(());
         };
-        input.write_all(line).await.map_err(|error| self.broke_off(error))
+        input.write_all(line).await.map_err(|error| self.read_error(error))
     }
 
-    pub async fn next(&mut self) -> Result<Read, Failure> {
+    pub async fn next(&mut self) -> Result<VolumeFrame, Failure> {
         let output = &mut self.output;
         let read = async {
             match (output.read_u64().await?, output.read_u32().await?) {
-                (size_bytes, u32::MAX) => Ok(Read::End { size_bytes }),
+                (size_bytes, u32::MAX) => Ok(VolumeFrame::End { size_bytes }),
                 (offset, length @ ..=MAX_BLOCK_BYTES) => {
                     let mut data = vec![0; length as usize];
-                    output.read_exact(&mut data).await.map(|_| Read::Block { offset, data })
+                    output
+                        .read_exact(&mut data)
+                        .await
+                        .map(|_| VolumeFrame::Block { offset, data })
                 }
                 _ => Err(std::io::Error::other(
                     "unexpected output from the host; make sure that its shell startup files \
@@ -154,8 +160,8 @@ impl Volume {
                 )),
             }
         };
-        let read = timeout(PATIENCE, read).await;
-        read.map_err(|late| self.broke_off(late))?
-            .map_err(|error| self.broke_off(error))
+        let read = timeout(SSH_TIMEOUT, read).await;
+        read.map_err(|late| self.read_error(late))?
+            .map_err(|error| self.read_error(error))
     }
 }

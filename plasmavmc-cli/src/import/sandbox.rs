@@ -11,9 +11,9 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 
 /// Older kernels enforce as much of it as they can.
-const LANDLOCK: ABI = ABI::V4;
+const LANDLOCK_ABI: ABI = ABI::V4;
 /// What the program itself consists of, and asks the kernel.
-const SYSTEM: [&str; 9] = [
+const SYSTEM_PATHS: [&str; 9] = [
     "/usr",
     "/lib",
     "/lib64",
@@ -40,16 +40,16 @@ pub fn spawn(command: &mut Command, reads: &Path, writes: Option<&Path>) -> io::
 }
 
 fn restrict(reads: &Path, writes: Option<&Path>) -> io::Result<RulesetStatus> {
-    let readable = SYSTEM.map(Path::new).into_iter().chain([reads]);
+    let readable = SYSTEM_PATHS.map(Path::new).into_iter().chain([reads]);
     let landlock = || {
         Ruleset::default()
-            .handle_access(AccessFs::from_all(LANDLOCK))?
-            .handle_access(AccessNet::from_all(LANDLOCK))?
+            .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
+            .handle_access(AccessNet::from_all(LANDLOCK_ABI))?
             .create()?
-            .add_rules(path_beneath_rules(readable, AccessFs::from_read(LANDLOCK)))?
+            .add_rules(path_beneath_rules(readable, AccessFs::from_read(LANDLOCK_ABI)))?
             .add_rules(path_beneath_rules(
                 writes.into_iter().chain([Path::new("/dev/null")]),
-                AccessFs::from_all(LANDLOCK),
+                AccessFs::from_all(LANDLOCK_ABI),
             ))?
             .restrict_self()
     };

@@ -1,6 +1,6 @@
 use plasmavmc_proto::api::{DiskBus, Firmware, NicModel, nic::Network};
 
-use super::file::describe;
+use super::file::parse_definition;
 
 const OVF: &str = include_str!("tests/vmware.ovf");
 const DOMAIN: &str = "<domain type='kvm'><name>db</name><memory>1048576</memory><vcpu current='2'>8</vcpu>
@@ -13,7 +13,7 @@ const DOMAIN: &str = "<domain type='kvm'><name>db</name><memory>1048576</memory>
 
 #[test]
 fn an_appliance_gets_its_default_size_and_devices_that_any_guest_knows() {
-    let found = describe(OVF, false).unwrap();
+    let found = parse_definition(OVF, false).unwrap();
     let (vm, nic) = (&found.vm, &found.vm.nics[0]);
     assert_eq!((vm.name.as_str(), vm.vcpus, vm.memory_mb), ("web-shop", 1, 256));
     assert_eq!((nic.mac.as_str(), nic.model()), ("00:50:56:a1:b2:c3", NicModel::E1000));
@@ -21,24 +21,27 @@ fn an_appliance_gets_its_default_size_and_devices_that_any_guest_knows() {
         (vm.disks[0].bus(), vm.disks[1].size_mb, &found.files[1]),
         (DiskBus::Sata, 1024, &None)
     );
-    assert!(found.devices.is_empty() && vm.firmware() == Firmware::Bios);
+    assert!(found.unsupported_devices.is_empty() && vm.firmware() == Firmware::Bios);
     let adapter =
         "<Adapter enabled='true' MACAddress='080027A1B2C3'/><TrustedPlatformModule type='v2_0'/></VirtualSystem>";
     let of_virtualbox = OVF
         .replace("00:50:56:A1:B2:C3", "")
         .replace("</VirtualSystem>", adapter);
     assert_eq!(
-        describe(&of_virtualbox, false).unwrap().vm.nics[0].mac,
+        parse_definition(&of_virtualbox, false).unwrap().vm.nics[0].mac,
         "08:00:27:a1:b2:c3"
     );
-    assert_eq!(describe(&of_virtualbox, false).unwrap().devices, ["a TPM"]);
-    let uefi = describe(&OVF.replace("\"bios\"", "\"efi\""), false).unwrap();
+    assert_eq!(
+        parse_definition(&of_virtualbox, false).unwrap().unsupported_devices,
+        ["a TPM"]
+    );
+    let uefi = parse_definition(&OVF.replace("\"bios\"", "\"efi\""), false).unwrap();
     assert_eq!(uefi.vm.firmware(), Firmware::Uefi);
 }
 
 #[test]
 fn a_domain_of_libvirt_keeps_its_boot_order_and_no_format_is_guessed() {
-    let found = describe(DOMAIN, true).unwrap();
+    let found = parse_definition(DOMAIN, true).unwrap();
     let vm = &found.vm;
     assert_eq!((vm.vcpus, vm.memory_mb, vm.machine.as_str()), (2, 1024, "pc"));
     assert_eq!(
@@ -49,7 +52,10 @@ fn a_domain_of_libvirt_keeps_its_boot_order_and_no_format_is_guessed() {
     let formats: Vec<_> = found.files.into_iter().filter_map(|file| file?.format).collect();
     assert_eq!(formats, ["raw", "qcow2"]);
     assert_eq!(vm.nics[0].network, Some(Network::Named("private".to_owned())));
-    assert_eq!((found.devices, found.notes.len()), (vec!["<tpm>".to_owned()], 2));
+    assert_eq!(
+        (found.unsupported_devices, found.notes.len()),
+        (vec!["<tpm>".to_owned()], 2)
+    );
 }
 
 #[test]
@@ -74,8 +80,8 @@ fn what_cannot_be_imported_is_refused_with_the_reason() {
         ),
         (DOMAIN.replace("</domain>", ""), "invalid XML"),
     ] {
-        let refused = describe(&text, true).unwrap_err();
+        let refused = parse_definition(&text, true).unwrap_err();
         assert!(refused.contains(reason), "{refused}");
     }
-    assert!(describe(DOMAIN, false).is_err());
+    assert!(parse_definition(DOMAIN, false).is_err());
 }

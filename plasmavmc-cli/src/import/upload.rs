@@ -15,17 +15,17 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 /// The host writes to its pool, and flushes at the end.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1200);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// The call that creates the VM. Dropping it leaves nothing in the cluster.
-pub struct Upload {
+pub struct VmUpload {
     messages: mpsc::Sender<ImportVmRequest>,
-    answers: Streaming<ImportVmResponse>,
+    responses: Streaming<ImportVmResponse>,
 }
 
-const DOING: &str = "import the VM";
+const ACTION: &str = "import the VM";
 
-impl Upload {
+impl VmUpload {
     /// Returns once the cluster has accepted the VM, and created its disks.
     pub async fn begin(
         context: &Context,
@@ -45,22 +45,22 @@ impl Upload {
         let _ = messages.try_send(first);
         let channel = context
             .client
-            .go_round(DOING, None, |channel, _| ready(Ok(channel)))
+            .try_servers(ACTION, None, |channel, _| ready(Ok(channel)))
             .await?;
         let called = TransferServiceClient::new(channel)
             .import_vm(ReceiverStream::new(queue))
             .await;
-        let answers = called.map_err(|status| with_advice(&status))?.into_inner();
-        let mut upload = Self { messages, answers };
-        upload.answer().await.map(|_| upload)
+        let responses = called.map_err(|status| with_advice(&status))?.into_inner();
+        let mut upload = Self { messages, responses };
+        upload.next_response().await.map(|_| upload)
     }
 
-    async fn answer(&mut self) -> Result<Operation, Failure> {
-        let answer = timeout(ANSWERS_WITHIN, self.answers.message())
+    async fn next_response(&mut self) -> Result<Operation, Failure> {
+        let answer = timeout(RESPONSE_TIMEOUT, self.responses.message())
             .await
             .unwrap_or(Ok(None));
-        let answer = answer.map_err(|status| Failure::refused(DOING, &status))?;
-        answer.and_then(|answer| answer.operation).ok_or_else(silent)
+        let answer = answer.map_err(|status| Failure::refused(ACTION, &status))?;
+        answer.and_then(|answer| answer.operation).ok_or_else(no_response_error)
     }
 
     async fn send(&mut self, message: ImportVmRequest) -> Result<(), Failure> {
@@ -68,9 +68,9 @@ impl Upload {
             biased;
             Ok(()) = self.messages.send(message) => Ok(()),
             // The server has stopped reading, and says why.
-            answer = timeout(ANSWERS_WITHIN, self.answers.message()) => match answer {
-                Ok(Err(status)) => Err(Failure::refused(DOING, &status)),
-                _ => Err(silent()),
+            answer = timeout(RESPONSE_TIMEOUT, self.responses.message()) => match answer {
+                Ok(Err(status)) => Err(Failure::refused(ACTION, &status)),
+                _ => Err(no_response_error()),
             },
         }
     }
@@ -99,7 +99,7 @@ impl Upload {
             ..ImportVmRequest::default()
         })
         .await?;
-        self.answer().await.map(drop)
+        self.next_response().await.map(drop)
     }
 
     pub async fn complete(mut self) -> Result<Operation, Failure> {
@@ -108,21 +108,21 @@ impl Upload {
             ..ImportVmRequest::default()
         })
         .await?;
-        self.answer().await
+        self.next_response().await
     }
 }
 
 fn with_advice(status: &Status) -> Failure {
     let advice = "--network private works on every host, and 'plasmavmc network list' shows the others";
-    match Failure::refused(DOING, status) {
+    match Failure::refused(ACTION, status) {
         failure if status.message().contains("has no network") => failure.reworded(|text| format!("{text}. {advice}")),
         failure => failure,
     }
 }
 
-fn silent() -> Failure {
-    Failure::BrokeOff {
-        doing: "the import".to_owned(),
+fn no_response_error() -> Failure {
+    Failure::StreamBroken {
+        action: "the import".to_owned(),
         why: "the server stopped responding".to_owned(),
     }
 }

@@ -11,11 +11,11 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::fields::{Mapping, Node};
 use crate::show::{Cell, Table};
-use value::shown;
+use value::display_value;
 use wire::{GetRequest, KeyValue, RangeRequest};
 
 /// Number of keys per request.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 pub async fn run(context: &Context, command: KvCommand) -> Result<(), Failure> {
     match command {
@@ -27,20 +27,20 @@ pub async fn run(context: &Context, command: KvCommand) -> Result<(), Failure> {
             limit,
         } => {
             let pairs = range(context, &prefix, keys_only, stale, limit as usize).await?;
-            let node: Node = pairs.iter().map(|pair| node_of(pair, keys_only)).collect();
+            let node: Node = pairs.iter().map(|pair| to_node(pair, keys_only)).collect();
             context
                 .screen
-                .value(&node, || table(&pairs, keys_only, context.screen.colours))
+                .print_value(&node, || table(&pairs, keys_only, context.screen.colours))
         }
     }
 }
 
 async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
-    let doing = format!("get key {key}");
+    let action = format!("get key {key}");
     let response = context
         .client
-        .ask(
-            &doing,
+        .call(
+            &action,
             GetRequest {
                 key: key.as_bytes().to_vec(),
                 stale,
@@ -49,12 +49,12 @@ async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
         .await?;
     let Some(pair) = response.kv else {
         let status = tonic::Status::not_found(format!("key not found (at revision {})", response.revision));
-        return Err(Failure::refused(doing, &status));
+        return Err(Failure::refused(action, &status));
     };
-    let node = node_of(&pair, false);
+    let node = to_node(&pair, false);
     context
         .screen
-        .value(&node, || serde_yaml_ng::to_string(&node).unwrap_or_default())
+        .print_value(&node, || serde_yaml_ng::to_string(&node).unwrap_or_default())
 }
 
 async fn range(
@@ -70,13 +70,13 @@ async fn range(
         let request = RangeRequest {
             prefix: prefix.as_bytes().to_vec(),
             after: pairs.last().map(|pair| pair.key.clone()).unwrap_or_default(),
-            limit: PAGE,
+            limit: PAGE_SIZE,
             // All pages read the revision of the first one.
             revision,
             stale,
             keys_only,
         };
-        let page = context.client.ask("list keys", request).await?;
+        let page = context.client.call("list keys", request).await?;
         revision = page.revision;
         let is_last = !page.more || page.kvs.is_empty();
         pairs.extend(page.kvs);
@@ -87,7 +87,7 @@ async fn range(
     }
 }
 
-fn node_of(pair: &KeyValue, keys_only: bool) -> Node {
+fn to_node(pair: &KeyValue, keys_only: bool) -> Node {
     let mut fields = Mapping::from_iter([
         ("key".into(), String::from_utf8_lossy(&pair.key).into()),
         ("mod_revision".into(), pair.mod_revision.into()),
@@ -95,7 +95,7 @@ fn node_of(pair: &KeyValue, keys_only: bool) -> Node {
         ("version".into(), pair.version.into()),
     ]);
     if !keys_only {
-        fields.insert("value".into(), shown(&pair.key, &pair.value));
+        fields.insert("value".into(), display_value(&pair.key, &pair.value));
     }
     fields.into()
 }
@@ -114,14 +114,14 @@ fn table(pairs: &[KeyValue], keys_only: bool, colours: bool) -> String {
             String::from_utf8_lossy(&pair.key).into_owned().into(),
         ];
         if !keys_only {
-            let value = crate::fields::without_defaults(&shown(&pair.key, &pair.value));
+            let value = crate::fields::without_defaults(&display_value(&pair.key, &pair.value));
             row.push(serde_json::to_string(&value).unwrap_or_default().into());
         }
-        table.row(row);
+        table.add_row(row);
     }
     if table.is_empty() {
         String::new()
     } else {
-        table.written(colours)
+        table.render(colours)
     }
 }

@@ -3,15 +3,15 @@
 use crate::fields::Node;
 
 /// A value as a tree, or as text or hexadecimal if it is not JSON.
-pub fn shown(key: &[u8], value: &[u8]) -> Node {
+pub fn display_value(key: &[u8], value: &[u8]) -> Node {
     // Not even the hash of a token is shown.
     if key.starts_with(b"/tokens/") {
         return Node::from("(not shown)");
     }
-    serde_json::from_slice(value).unwrap_or_else(|_| raw(value))
+    serde_json::from_slice(value).unwrap_or_else(|_| text_or_hex(value))
 }
 
-fn raw(value: &[u8]) -> Node {
+fn text_or_hex(value: &[u8]) -> Node {
     match std::str::from_utf8(value) {
         Ok(text) if !text.contains(|c: char| c.is_control() && c != '\n') => text.into(),
         _ => value
@@ -28,10 +28,10 @@ mod tests {
 
     #[test]
     fn values_are_shown_as_they_are_but_for_tokens() {
-        let placement = shown(b"/vms/1/placement", b"{\"host\":\"x\",\"incarnation\":3}");
+        let placement = display_value(b"/vms/1/placement", b"{\"host\":\"x\",\"incarnation\":3}");
         assert_eq!(placement.get("incarnation"), Some(&Node::from(3)));
-        assert_eq!(shown(b"/other", b"text"), Node::from("text"));
-        assert_eq!(shown(b"/other", &[0, 255]), Node::from("00ff"));
-        assert_eq!(shown(b"/tokens/1", b"{}"), Node::from("(not shown)"));
+        assert_eq!(display_value(b"/other", b"text"), Node::from("text"));
+        assert_eq!(display_value(b"/other", &[0, 255]), Node::from("00ff"));
+        assert_eq!(display_value(b"/tokens/1", b"{}"), Node::from("(not shown)"));
     }
 }

@@ -10,7 +10,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::client::{Ask, Channel, LARGEST_ANSWER};
+use crate::client::{Channel, MAX_RESPONSE_BYTES, UnaryCall};
 
 #[derive(Clone, PartialEq, Message)]
 pub struct KeyValue {
@@ -68,42 +68,42 @@ pub struct RangeResponse {
     pub more: bool,
 }
 
-impl Ask for GetRequest {
+impl UnaryCall for GetRequest {
     type Answer = GetResponse;
 
     fn request_id(&self) -> Option<&str> {
         None
     }
 
-    async fn send(self, channel: Channel, within: Duration) -> Result<GetResponse, Status> {
-        unary(channel, "/chainfire.Kv/Get", self, within).await
+    async fn send(self, channel: Channel, timeout: Duration) -> Result<GetResponse, Status> {
+        unary(channel, "/chainfire.Kv/Get", self, timeout).await
     }
 }
 
-impl Ask for RangeRequest {
+impl UnaryCall for RangeRequest {
     type Answer = RangeResponse;
 
     fn request_id(&self) -> Option<&str> {
         None
     }
 
-    async fn send(self, channel: Channel, within: Duration) -> Result<RangeResponse, Status> {
-        unary(channel, "/chainfire.Kv/Range", self, within).await
+    async fn send(self, channel: Channel, timeout: Duration) -> Result<RangeResponse, Status> {
+        unary(channel, "/chainfire.Kv/Range", self, timeout).await
     }
 }
 
-async fn unary<Q, A>(channel: Channel, path: &'static str, message: Q, within: Duration) -> Result<A, Status>
+async fn unary<Q, A>(channel: Channel, path: &'static str, message: Q, timeout: Duration) -> Result<A, Status>
 where
     Q: Message + Send + Sync + 'static,
     A: Message + Default + Send + Sync + 'static,
 {
-    let mut client = Grpc::new(channel).max_decoding_message_size(LARGEST_ANSWER);
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     client
         .ready()
         .await
         .map_err(|error| Status::from_error(Box::new(error)))?;
     let mut request = Request::new(message);
-    request.set_timeout(within);
+    request.set_timeout(timeout);
     let codec: ProstCodec<Q, A> = ProstCodec::default();
     Ok(client
         .unary(request, PathAndQuery::from_static(path), codec)

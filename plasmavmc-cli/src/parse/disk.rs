@@ -6,7 +6,7 @@ use plasmavmc_proto::api::{
 };
 
 use super::image::parse_image;
-use super::pairs::Pairs;
+use super::pairs::OptionList;
 use super::size::{parse_bandwidth_mb, parse_size_mb};
 
 const KEYS: &[&str] = &[
@@ -29,41 +29,41 @@ const KEYS: &[&str] = &[
     "bandwidth",
 ];
 /// The pool for a disk whose user names none.
-const USUAL_POOL: &str = "default";
+const DEFAULT_POOL: &str = "default";
 const FORMATS: &[(&str, DiskFormat)] = &[("qcow2", DiskFormat::Qcow2), ("raw", DiskFormat::Raw)];
 const BUSES: &[(&str, DiskBus)] = &[
     ("virtio-blk", DiskBus::VirtioBlk),
     ("virtio-scsi", DiskBus::VirtioScsi),
     ("sata", DiskBus::Sata),
 ];
-const CACHES: &[(&str, DiskCache)] = &[
+const CACHE_MODES: &[(&str, DiskCache)] = &[
     ("none", DiskCache::None),
     ("writeback", DiskCache::Writeback),
     ("writethrough", DiskCache::Writethrough),
     ("directsync", DiskCache::Directsync),
     ("unsafe", DiskCache::Unsafe),
 ];
-const AIOS: &[(&str, DiskAio)] = &[
+const AIO_MODES: &[(&str, DiskAio)] = &[
     ("threads", DiskAio::Threads),
     ("native", DiskAio::Native),
     ("io-uring", DiskAio::IoUring),
 ];
-const DISCARDS: &[(&str, DiskDiscard)] = &[("unmap", DiskDiscard::Unmap), ("ignore", DiskDiscard::Ignore)];
+const DISCARD_MODES: &[(&str, DiskDiscard)] = &[("unmap", DiskDiscard::Unmap), ("ignore", DiskDiscard::Ignore)];
 
 /// A disk as the user wrote it. It gets its name, and the name of its volume, once the VM's name is known.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DiskArg {
     disk: Disk,
     /// Whether the user has said where it is.
-    is_placed: bool,
+    has_location: bool,
 }
 
 impl DiskArg {
     /// The disk that a guest boots from, made from an image of the cluster. Without a size, the image decides.
     pub fn root(image: String, size_mb: Option<u64>, pool: Option<String>) -> Self {
-        let is_placed = pool.is_some();
+        let has_location = pool.is_some();
         let volume = Volume {
-            pool: pool.unwrap_or_else(|| USUAL_POOL.to_owned()),
+            pool: pool.unwrap_or_else(|| DEFAULT_POOL.to_owned()),
             volume: String::new(),
         };
         let disk = Disk {
@@ -75,33 +75,33 @@ impl DiskArg {
             image,
             ..Disk::default()
         };
-        Self { disk, is_placed }
+        Self { disk, has_location }
     }
 
     /// A disk from a file. If it says no place, it is a volume of the usual pool.
-    pub fn of(mut disk: Disk) -> Self {
-        let is_placed = disk.location.is_some();
+    pub fn from_disk(mut disk: Disk) -> Self {
+        let has_location = disk.location.is_some();
         let volume = Volume {
-            pool: USUAL_POOL.to_owned(),
+            pool: DEFAULT_POOL.to_owned(),
             volume: String::new(),
         };
         disk.location.get_or_insert(DiskLocation {
             location: Some(disk_location::Location::Volume(volume)),
         });
-        Self { disk, is_placed }
+        Self { disk, has_location }
     }
 
     /// Unless the user has chosen a place, the disk goes to the pool of the first one that the VM writes. In another pool, it
     /// could keep the VM from failing over.
     #[must_use]
-    pub fn beside(mut self, others: &[Disk]) -> Self {
+    pub fn inherit_pool(mut self, others: &[Disk]) -> Self {
         let pool = others.iter().filter(|disk| !disk.read_only).find_map(|disk| {
             match disk.location.as_ref()?.location.as_ref()? {
                 disk_location::Location::Volume(volume) => Some(volume.pool.clone()),
                 disk_location::Location::Path(_) => None,
             }
         });
-        if let Some(pool) = pool.filter(|_| !self.is_placed) {
+        if let Some(pool) = pool.filter(|_| !self.has_location) {
             let volume = Volume {
                 pool,
                 volume: String::new(),
@@ -115,7 +115,7 @@ impl DiskArg {
 
     /// The disk with the name for this position in the VM's list. The volume of a disk that is added later has the
     /// generation in its name, so that it never is the volume of a disk that was removed.
-    pub fn named(mut self, vm: &str, index: usize, generation: Option<u64>) -> Disk {
+    pub fn into_disk(mut self, vm: &str, index: usize, generation: Option<u64>) -> Disk {
         if self.disk.name.is_empty() {
             self.disk.name = format!("disk{index}");
         }
@@ -136,33 +136,33 @@ impl DiskArg {
 
 /// Reads one `--disk`.
 pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
-    let mut pairs = Pairs::parse(text, KEYS, &["readonly"])?;
+    let mut pairs = OptionList::parse(text, KEYS, &["readonly"])?;
     let has_volume = pairs.has("volume");
-    let is_placed = pairs.has("pool") || pairs.has("path");
+    let has_location = pairs.has("pool") || pairs.has("path");
     let location = location(&mut pairs)?;
     let size_mb = size(&mut pairs)?;
     let disk = Disk {
         name: pairs.take("name").unwrap_or_default().to_owned(),
         location: Some(location),
-        format: pairs.take_word("format", FORMATS)?.unwrap_or_default().into(),
+        format: pairs.take_choice("format", FORMATS)?.unwrap_or_default().into(),
         size_mb,
-        bus: pairs.take_word("bus", BUSES)?.unwrap_or_default().into(),
+        bus: pairs.take_choice("bus", BUSES)?.unwrap_or_default().into(),
         read_only: pairs.take_flag("readonly")?,
         backing: backing(&mut pairs)?,
-        cache: pairs.take_word("cache", CACHES)?.unwrap_or_default().into(),
-        aio: pairs.take_word("aio", AIOS)?.unwrap_or_default().into(),
-        discard: pairs.take_word("discard", DISCARDS)?.unwrap_or_default().into(),
+        cache: pairs.take_choice("cache", CACHE_MODES)?.unwrap_or_default().into(),
+        aio: pairs.take_choice("aio", AIO_MODES)?.unwrap_or_default().into(),
+        discard: pairs.take_choice("discard", DISCARD_MODES)?.unwrap_or_default().into(),
         serial: pairs.take("serial").unwrap_or_default().to_owned(),
         kept_from: kept_from(&mut pairs, has_volume)?,
         image: pairs.take("image").map(parse_image).transpose()?.unwrap_or_default(),
         iops: iops(&mut pairs)?,
         bandwidth_mb: parse_bandwidth_mb(pairs.take("bandwidth"))?,
     };
-    Ok(DiskArg { disk, is_placed })
+    Ok(DiskArg { disk, has_location })
 }
 
 /// The size of the disk. 0: the image decides.
-fn size(pairs: &mut Pairs<'_>) -> Result<u64, String> {
+fn size(pairs: &mut OptionList<'_>) -> Result<u64, String> {
     let Some(size) = pairs.take("size") else {
         return match pairs.has("image") {
             true => Ok(0),
@@ -175,7 +175,7 @@ fn size(pairs: &mut Pairs<'_>) -> Result<u64, String> {
     }
 }
 
-fn iops(pairs: &mut Pairs<'_>) -> Result<u32, String> {
+fn iops(pairs: &mut OptionList<'_>) -> Result<u32, String> {
     let Some(text) = pairs.take("iops") else {
         return Ok(0);
     };
@@ -185,7 +185,7 @@ fn iops(pairs: &mut Pairs<'_>) -> Result<u32, String> {
     })
 }
 
-fn location(pairs: &mut Pairs<'_>) -> Result<DiskLocation, String> {
+fn location(pairs: &mut OptionList<'_>) -> Result<DiskLocation, String> {
     let has_volume = pairs.has("volume");
     let location = match (pairs.take("path"), pairs.take("pool")) {
         (Some(_), Some(_)) => return Err("path and pool cannot be used together".to_owned()),
@@ -193,14 +193,14 @@ fn location(pairs: &mut Pairs<'_>) -> Result<DiskLocation, String> {
         (Some(_), None) if pairs.has("image") => {
             return Err("image requires pool and cannot be used with path".to_owned());
         }
-        (Some(path), None) => file(path, "path")?,
+        (Some(path), None) => path_location(path, "path")?,
         (None, Some(pool)) => disk_location::Location::Volume(Volume {
             pool: pool.to_owned(),
             volume: pairs.take("volume").unwrap_or_default().to_owned(),
         }),
         (None, None) if has_volume => return Err("volume requires pool; add pool=default".to_owned()),
         (None, None) => disk_location::Location::Volume(Volume {
-            pool: USUAL_POOL.to_owned(),
+            pool: DEFAULT_POOL.to_owned(),
             volume: String::new(),
         }),
     };
@@ -210,7 +210,7 @@ fn location(pairs: &mut Pairs<'_>) -> Result<DiskLocation, String> {
 }
 
 /// The id of the deleted VM that left the volume behind. An id, because the name of a deleted VM is no longer known.
-fn kept_from(pairs: &mut Pairs<'_>, has_volume: bool) -> Result<String, String> {
+fn kept_from(pairs: &mut OptionList<'_>, has_volume: bool) -> Result<String, String> {
     match pairs.take("kept-from") {
         Some(_) if !has_volume => Err("kept-from requires pool and volume of the kept disk".to_owned()),
         Some(id) if uuid::Uuid::try_parse(id).is_err() => Err(format!(
@@ -221,8 +221,8 @@ fn kept_from(pairs: &mut Pairs<'_>, has_volume: bool) -> Result<String, String> 
 }
 
 /// `from=/image.qcow2`, or `from=POOL:VOLUME`.
-fn backing(pairs: &mut Pairs<'_>) -> Result<Vec<BackingImage>, String> {
-    let format = pairs.take_word("from-format", FORMATS)?;
+fn backing(pairs: &mut OptionList<'_>) -> Result<Vec<BackingImage>, String> {
+    let format = pairs.take_choice("from-format", FORMATS)?;
     let Some(from) = pairs.take("from") else {
         return match format {
             Some(_) => Err("from-format requires from".to_owned()),
@@ -239,7 +239,7 @@ fn backing(pairs: &mut Pairs<'_>) -> Result<Vec<BackingImage>, String> {
                 volume: volume.to_owned(),
             })
         }
-        _ => file(from, "from")?,
+        _ => path_location(from, "from")?,
     };
     let image = BackingImage {
         location: Some(DiskLocation {
@@ -251,7 +251,7 @@ fn backing(pairs: &mut Pairs<'_>) -> Result<Vec<BackingImage>, String> {
 }
 
 /// The file is on a host, not on this machine, so a relative path would have no meaning there.
-fn file(path: &str, key: &str) -> Result<disk_location::Location, String> {
+fn path_location(path: &str, key: &str) -> Result<disk_location::Location, String> {
     if path.starts_with('/') {
         Ok(disk_location::Location::Path(path.to_owned()))
     } else {
@@ -265,7 +265,7 @@ mod tests {
 
     fn check(text: &str, expected: Disk) {
         assert_eq!(
-            parse_disk(text).map(|words| words.named("web", 1, None)),
+            parse_disk(text).map(|words| words.into_disk("web", 1, None)),
             Ok(expected),
             "{text}"
         );
@@ -412,9 +412,12 @@ mod tests {
 
     #[test]
     fn a_new_disk_goes_to_the_pool_of_the_others_unless_it_names_one() {
-        let others = [parse_disk("pool=nfs,size=1G").unwrap().named("web", 0, None)];
+        let others = [parse_disk("pool=nfs,size=1G").unwrap().into_disk("web", 0, None)];
         for (text, pool) in [("size=10G", "nfs"), ("pool=default,size=10G", "default")] {
-            let added = parse_disk(text).unwrap().beside(&others).named("web", 1, None);
+            let added = parse_disk(text)
+                .unwrap()
+                .inherit_pool(&others)
+                .into_disk("web", 1, None);
             assert_eq!(added.location, in_pool(pool, "web-disk1"), "{text}");
         }
     }

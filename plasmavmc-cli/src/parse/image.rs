@@ -12,9 +12,9 @@ const FORMATS: &[(&str, ImageFormat)] = &[
     ("iso", ImageFormat::Iso),
 ];
 /// An ending for files of any format.
-const IMG: &str = "img";
+const GENERIC_EXTENSION: &str = "img";
 /// The endings of compressed files.
-const COMPRESSED: [&str; 3] = ["gz", "xz", "zst"];
+const COMPRESSED_EXTENSIONS: [&str; 3] = ["gz", "xz", "zst"];
 
 /// The name of an image of the cluster. People also type a file or an address here.
 pub fn parse_image(text: &str) -> Result<String, String> {
@@ -29,11 +29,11 @@ pub fn parse_image(text: &str) -> Result<String, String> {
 
 pub fn parse_image_format(text: &str) -> Result<ImageFormat, String> {
     let known = FORMATS.iter().find(|(word, _)| *word == text);
-    let refusal = || format!("unknown image format {text:?}; expected one of {}", words());
+    let refusal = || format!("unknown image format {text:?}; expected one of {}", format_names());
     known.map(|(_, format)| *format).ok_or_else(refusal)
 }
 
-fn words() -> String {
+fn format_names() -> String {
     let words: Vec<&str> = FORMATS.iter().map(|(word, _)| *word).collect();
     words.join(", ")
 }
@@ -42,25 +42,25 @@ fn words() -> String {
 /// choose how it is read.
 pub fn format_of_file(source: &str) -> Result<ImageFormat, String> {
     let name = file_name(source);
-    let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
-    let ending = ending.to_ascii_lowercase();
-    if COMPRESSED.contains(&ending.as_str()) {
+    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+    let extension = extension.to_ascii_lowercase();
+    if COMPRESSED_EXTENSIONS.contains(&extension.as_str()) {
         return Err(format!("{name:?} is compressed; unpack it first"));
     }
     let refusal = |_| {
         format!(
             "cannot determine the image format from the name {name:?}; add --format with one of {}",
-            words()
+            format_names()
         )
     };
-    parse_image_format(&ending).map_err(refusal)
+    parse_image_format(&extension).map_err(refusal)
 }
 
 /// The name of the file without its endings: `debian-12` for `/srv/debian-12.qcow2`.
 pub fn image_name_of_file(source: &str) -> Result<String, String> {
     let mut name = file_name(source);
-    while let Some((stem, ending)) = name.rsplit_once('.')
-        && (ending == IMG || FORMATS.iter().any(|(word, _)| *word == ending))
+    while let Some((stem, extension)) = name.rsplit_once('.')
+        && (extension == GENERIC_EXTENSION || FORMATS.iter().any(|(word, _)| *word == extension))
     {
         name = stem;
     }

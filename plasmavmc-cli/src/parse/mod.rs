@@ -5,6 +5,7 @@
 
 mod check;
 mod disk;
+mod flag_names;
 mod image;
 mod label;
 mod nic;
@@ -14,16 +15,15 @@ mod policy;
 mod port;
 mod ready;
 mod size;
-mod typed;
 
-pub use check::{Check, parse_check};
+pub use check::{RebootCheck, parse_check};
 pub use disk::{DiskArg, parse_disk};
+pub use flag_names::with_flag_names;
 pub use image::{format_of_file, image_name_of_file, parse_image, parse_image_format};
 pub use label::{parse_label, parse_label_change};
-pub use nic::{parse_bridge_at, parse_nic};
-pub use number::whole_number;
+pub use nic::{parse_host_bridge, parse_nic};
+pub use number::integer_parser;
 pub use policy::{parse_dependency, parse_duration, parse_restart, parse_vm};
 pub use port::{parse_allowed_ports, parse_exposed_port, parse_port};
 pub use ready::parse_ready_when;
-pub use size::{parse_bandwidth_mb, parse_size_mb, show_size_mb};
-pub use typed::as_typed;
+pub use size::{format_size_mb, parse_bandwidth_mb, parse_size_mb};

@@ -5,14 +5,14 @@ use std::net::Ipv4Addr;
 use plasmavmc_proto::api::{Nic, NicModel, nic};
 use plasmavmc_types::MacAddress;
 
-use super::pairs::Pairs;
+use super::pairs::OptionList;
 use super::size::parse_bandwidth_mb;
 
 const MODELS: &[(&str, NicModel)] = &[("virtio", NicModel::Virtio), ("e1000", NicModel::E1000)];
 
 /// Parses one `--nic`. The card gets its name later, when the whole list is known.
 pub fn parse_nic(text: &str) -> Result<Nic, String> {
-    let mut pairs = Pairs::parse(
+    let mut pairs = OptionList::parse(
         text,
         &[
             "bridge",
@@ -54,7 +54,7 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
             .map(String::from)
             .unwrap_or_default(),
         network: Some(network),
-        model: pairs.take_word("model", MODELS)?.unwrap_or_default().into(),
+        model: pairs.take_choice("model", MODELS)?.unwrap_or_default().into(),
         queues: queues
             .1
             .map_err(|_| format!("queues is {:?}; expected a number", queues.0))?,
@@ -64,7 +64,7 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
 }
 
 /// The bridge of one host, `h3=vmbr0`. Without a bridge the host has no exception.
-pub fn parse_bridge_at(text: &str) -> Result<(String, String), String> {
+pub fn parse_host_bridge(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((host, bridge)) if !host.is_empty() => Ok((host.to_owned(), bridge.to_owned())),
         _ => Err(format!(

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 /// The entries of a list. Callers take them out key by key.
 #[derive(Debug)]
-pub struct Pairs<'a> {
+pub struct OptionList<'a> {
     values: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Pairs<'a> {
+impl<'a> OptionList<'a> {
     /// `flags` are keys that may stand without a value; they read as `true`.
     pub fn parse(text: &'a str, keys: &[&str], flags: &[&str]) -> Result<Self, String> {
         let mut values = BTreeMap::new();
@@ -16,12 +16,12 @@ impl<'a> Pairs<'a> {
             let (key, value) = match part.split_once('=') {
                 Some((key, value)) => (key, value),
                 None if flags.contains(&part) => (part, "true"),
-                None => return Err(without_value(part, keys, flags)),
+                None => return Err(missing_value_error(part, keys, flags)),
             };
             if !keys.contains(&key) && !flags.contains(&key) {
                 return Err(format!(
                     "unknown option {key:?}; expected one of {}",
-                    listed(keys, flags)
+                    allowed_options(keys, flags)
                 ));
             }
             if value.is_empty() {
@@ -43,7 +43,7 @@ impl<'a> Pairs<'a> {
     }
 
     /// Takes a value that must be one of a few words.
-    pub fn take_word<T: Copy>(&mut self, key: &str, words: &[(&str, T)]) -> Result<Option<T>, String> {
+    pub fn take_choice<T: Copy>(&mut self, key: &str, words: &[(&str, T)]) -> Result<Option<T>, String> {
         let Some(text) = self.take(key) else {
             return Ok(None);
         };
@@ -57,22 +57,28 @@ impl<'a> Pairs<'a> {
     /// Takes a flag: present without a value, or `true` or `false`.
     pub fn take_flag(&mut self, key: &str) -> Result<bool, String> {
         Ok(self
-            .take_word(key, &[("true", true), ("false", false)])?
+            .take_choice(key, &[("true", true), ("false", false)])?
             .unwrap_or(false))
     }
 }
 
-fn without_value(part: &str, keys: &[&str], flags: &[&str]) -> String {
+fn missing_value_error(part: &str, keys: &[&str], flags: &[&str]) -> String {
     if part.is_empty() {
-        format!("empty option or extra comma; expected one of {}", listed(keys, flags))
+        format!(
+            "empty option or extra comma; expected one of {}",
+            allowed_options(keys, flags)
+        )
     } else if keys.contains(&part) {
         format!("{part} has no value; use {part}=...")
     } else {
-        format!("unknown option {part:?}; expected one of {}", listed(keys, flags))
+        format!(
+            "unknown option {part:?}; expected one of {}",
+            allowed_options(keys, flags)
+        )
     }
 }
 
-fn listed(keys: &[&str], flags: &[&str]) -> String {
+fn allowed_options(keys: &[&str], flags: &[&str]) -> String {
     let keys = keys.iter().map(|key| format!("{key}="));
     keys.chain(flags.iter().map(|flag| (*flag).to_owned()))
         .collect::<Vec<_>>()

@@ -11,7 +11,7 @@ const MAX_WAIT: Duration = Duration::from_secs(7 * 24 * 3600);
 pub fn parse_vm(text: &str) -> Result<String, String> {
     let reference: VmRef = text
         .parse()
-        .map_err(|invalid: plasmavmc_types::Invalid| invalid.to_string())?;
+        .map_err(|invalid: plasmavmc_types::ValidationError| invalid.to_string())?;
     Ok(reference.to_string())
 }
 

@@ -25,7 +25,7 @@ pub fn parse_size_mb(text: &str) -> Result<u64, String> {
     let Some((_, mb)) = known else {
         return Err(format!("{text:?} has the unit {unit:?}; expected M, G or T"));
     };
-    in_mb(number, *mb).ok_or_else(|| format!("{text:?} is not a whole number of MiB, or is too large"))
+    decimal_to_mb(number, *mb).ok_or_else(|| format!("{text:?} is not a whole number of MiB, or is too large"))
 }
 
 /// A bandwidth in MiB per second; 0 if none is given, which means no limit.
@@ -40,7 +40,7 @@ pub fn parse_bandwidth_mb(text: Option<&str>) -> Result<u64, String> {
 }
 
 /// A decimal number such as `1.5`, if the result is a whole number of MiB.
-fn in_mb(number: &str, unit_mb: u64) -> Option<u64> {
+fn decimal_to_mb(number: &str, unit_mb: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() || number.ends_with('.') || fraction.len() > 6 {
         return None;
@@ -58,7 +58,7 @@ fn in_mb(number: &str, unit_mb: u64) -> Option<u64> {
 }
 
 /// The shortest exact notation.
-pub fn show_size_mb(mb: u64) -> String {
+pub fn format_size_mb(mb: u64) -> String {
     let fits = |(_, unit): &&(&str, u64)| mb >= *unit && mb.is_multiple_of(*unit);
     match UNITS.iter().find(fits) {
         Some((name, unit)) => format!("{}{name}", mb / unit),
@@ -119,7 +119,7 @@ mod tests {
             (1536, "1536M"),
             (1_048_576, "1T"),
         ] {
-            assert_eq!(show_size_mb(mb), text);
+            assert_eq!(format_size_mb(mb), text);
             assert_eq!(parse_size_mb(text), Ok(mb));
         }
     }

@@ -14,7 +14,7 @@ use crate::fake::{Fake, nobody, one};
 
 const OP: &str = "6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11";
 
-async fn plasmavmc(server: &str, line: &str) -> Exit {
+async fn plasmavmc(server: &str, line: &str) -> ExitKind {
     let words = ["plasmavmc", "--server", server]
         .into_iter()
         .chain(line.split_whitespace());
@@ -75,11 +75,19 @@ async fn ending(state: operation::State, error: Option<Code>) -> Fake {
 #[tokio::test]
 async fn what_an_operation_comes_to_is_the_exit_status() {
     let table = [
-        (operation::State::Done, None, Exit::Ok),
-        (operation::State::Failed, Some(Code::FailedPrecondition), Exit::Refused),
-        (operation::State::Failed, Some(Code::DeadlineExceeded), Exit::TimedOut),
-        (operation::State::Failed, Some(Code::Internal), Exit::Failed),
-        (operation::State::Cancelled, None, Exit::Failed),
+        (operation::State::Done, None, ExitKind::Ok),
+        (
+            operation::State::Failed,
+            Some(Code::FailedPrecondition),
+            ExitKind::Refused,
+        ),
+        (
+            operation::State::Failed,
+            Some(Code::DeadlineExceeded),
+            ExitKind::TimedOut,
+        ),
+        (operation::State::Failed, Some(Code::Internal), ExitKind::Failed),
+        (operation::State::Cancelled, None, ExitKind::Failed),
     ];
     for (state, error, exit) in table {
         let fake = ending(state, error).await;
@@ -116,7 +124,7 @@ async fn what_a_server_answers_is_the_exit_status() {
             assert_eq!(plasmavmc(&fake.address, line).await as u8, exit, "{line} {code:?}");
         }
     }
-    assert_eq!(plasmavmc(&nobody().await, "vm list").await, Exit::Unavailable);
+    assert_eq!(plasmavmc(&nobody().await, "vm list").await, ExitKind::Unavailable);
 }
 
 #[tokio::test]
@@ -130,8 +138,8 @@ async fn an_ssh_key_is_removed_by_its_comment_if_there_is_one_like_this() {
         let line = format!("cluster ssh-keys --remove {comment}");
         plasmavmc(&fake.address, &line).await
     };
-    assert_eq!(remove("me@home").await, Exit::Ok);
-    assert_eq!(remove("you@home").await, Exit::Usage);
+    assert_eq!(remove("me@home").await, ExitKind::Ok);
+    assert_eq!(remove("you@home").await, ExitKind::Usage);
     let asked: Vec<SetSshKeysRequest> = fake.requests("SetSshKeys");
     let removed: Vec<&String> = asked.iter().flat_map(|request| &request.remove).collect();
     assert_eq!(removed, [key]);
@@ -152,7 +160,7 @@ async fn of_timings_only_what_is_given_is_sent() {
     })
     .await;
     let line = "cluster set-timings --heartbeat 500ms --failover-after 90s";
-    assert_eq!(plasmavmc(&fake.address, line).await, Exit::Ok);
+    assert_eq!(plasmavmc(&fake.address, line).await, ExitKind::Ok);
 }
 
 #[tokio::test]
@@ -174,12 +182,12 @@ async fn what_is_wrong_on_the_command_line_reaches_nobody() {
         "login 3f2a.secret",
     ];
     for line in lines {
-        assert_eq!(plasmavmc(&fake.address, line).await, Exit::Usage, "{line}");
+        assert_eq!(plasmavmc(&fake.address, line).await, ExitKind::Usage, "{line}");
     }
     for line in ["cluster init", "cluster join 3f2a.secret"] {
-        assert_eq!(plasmavmc(&both, line).await, Exit::Usage, "{line}");
+        assert_eq!(plasmavmc(&both, line).await, ExitKind::Usage, "{line}");
     }
-    assert_eq!(plasmavmc("h1", "vm list").await, Exit::Usage);
+    assert_eq!(plasmavmc("h1", "vm list").await, ExitKind::Usage);
     assert_eq!(fake.calls(), Vec::<String>::new());
 }
 
@@ -187,15 +195,15 @@ async fn what_is_wrong_on_the_command_line_reaches_nobody() {
 async fn every_change_carries_a_request_id() {
     let fake = ending(operation::State::Done, None).await;
     for line in [
-        "vm stop web --within 90s",
+        "vm stop web --guest-timeout 90s",
         "vm delete web --force --request-id mine",
         "vm update web --vcpus 2",
     ] {
-        assert_eq!(plasmavmc(&fake.address, line).await, Exit::Ok, "{line}");
+        assert_eq!(plasmavmc(&fake.address, line).await, ExitKind::Ok, "{line}");
     }
     assert_eq!(
         plasmavmc(&fake.address, "vm create web --vcpus 1 --memory 1G --stopped").await,
-        Exit::Ok
+        ExitKind::Ok
     );
     let stop: Vec<StopVmRequest> = fake.requests("StopVm");
     assert!(
@@ -234,9 +242,9 @@ async fn a_change_that_somebody_was_faster_with_is_looked_at_again() {
     .await;
     assert_eq!(
         plasmavmc(&fake.address, "vm update web --vcpus 2 --generation 4").await,
-        Exit::Conflict
+        ExitKind::Conflict
     );
-    assert_eq!(plasmavmc(&fake.address, "vm update web --vcpus 2").await, Exit::Ok);
+    assert_eq!(plasmavmc(&fake.address, "vm update web --vcpus 2").await, ExitKind::Ok);
     let ids: Vec<String> = fake
         .requests::<UpdateVmRequest>("UpdateVm")
         .into_iter()
@@ -257,7 +265,7 @@ async fn an_operation_is_followed_at_another_server_when_the_first_is_lost() {
     .await;
     let good = ending(operation::State::Done, None).await;
     let both = format!("{},{}", losing.address, good.address);
-    assert_eq!(plasmavmc(&both, "vm stop web").await, Exit::Ok);
+    assert_eq!(plasmavmc(&both, "vm stop web").await, ExitKind::Ok);
     assert_eq!(good.requests::<GetOperationRequest>("WatchOperation")[0].id, OP);
 }
 
@@ -270,19 +278,19 @@ async fn whoever_stops_waiting_is_told_that_it_goes_on() {
     .await;
     assert_eq!(
         plasmavmc(&fake.address, "vm stop web --timeout 600ms").await,
-        Exit::TimedOut
+        ExitKind::TimedOut
     );
-    assert_eq!(plasmavmc(&fake.address, "vm stop web --no-wait").await, Exit::Ok);
+    assert_eq!(plasmavmc(&fake.address, "vm stop web --no-wait").await, ExitKind::Ok);
 }
 
 #[tokio::test]
 async fn a_guest_that_is_not_far_enough_in_time_is_out_of_time() {
     let fake = ending(operation::State::Done, None).await;
     let line = "vm start web --wait=agent --timeout 600ms";
-    assert_eq!(plasmavmc(&fake.address, line).await, Exit::TimedOut);
+    assert_eq!(plasmavmc(&fake.address, line).await, ExitKind::TimedOut);
     assert!(fake.calls().ends_with(&["GetVm".to_owned()]), "{:?}", fake.calls());
     let both = "vm start web --wait=agent --no-wait";
-    assert_eq!(plasmavmc(&fake.address, both).await, Exit::Usage);
+    assert_eq!(plasmavmc(&fake.address, both).await, ExitKind::Usage);
 }
 
 #[test]
@@ -318,7 +326,10 @@ async fn what_a_guest_said_before_its_reboot_does_not_count_afterwards() {
         _ => one(&op(operation::State::Done, None)),
     })
     .await;
-    assert_eq!(plasmavmc(&fake.address, "vm reboot web --wait=agent").await, Exit::Ok);
+    assert_eq!(
+        plasmavmc(&fake.address, "vm reboot web --wait=agent").await,
+        ExitKind::Ok
+    );
     assert_eq!(fake.calls(), ["RebootVm", "GetVm", "CheckGuest", "GetVm", "GetVm"]);
 }
 
@@ -345,9 +356,9 @@ async fn a_disk_that_the_guest_keeps_is_not_reported_as_removed() {
         let line = "vm update web --remove disk1 --timeout 1s";
         assert_eq!(plasmavmc(&fake.address, line).await, exit, "{condition}");
     };
-    check("next-start", 4, Exit::Ok).await;
-    check("not-removed", 4, Exit::Refused).await;
-    check("next-start", 3, Exit::TimedOut).await;
+    check("next-start", 4, ExitKind::Ok).await;
+    check("not-removed", 4, ExitKind::Refused).await;
+    check("next-start", 3, ExitKind::TimedOut).await;
 }
 
 /// A file for an image, longer than what a server takes before it has to read.
@@ -377,7 +388,7 @@ async fn the_file_of_an_image_arrives_whole() {
     })
     .await;
     let line = format!("image import {path} --no-wait --replace");
-    assert_eq!(plasmavmc(&fake.address, &line).await, Exit::Ok);
+    assert_eq!(plasmavmc(&fake.address, &line).await, ExitKind::Ok);
     let received = received.lock().unwrap();
     let file = received[0].file.as_ref().unwrap();
     assert_eq!((file.name.as_str(), file.source.as_str()), ("disk-1", "disk-1.raw"));
@@ -394,12 +405,12 @@ async fn a_file_that_the_server_refuses_is_not_sent_to_its_end() {
     let (_dir, path, _) = image_file();
     let fake = Fake::answering(|_, _| Err(Status::failed_precondition("the pool is on another host"))).await;
     let line = format!("image import {path}");
-    assert_eq!(plasmavmc(&fake.address, &line).await, Exit::Refused);
+    assert_eq!(plasmavmc(&fake.address, &line).await, ExitKind::Refused);
 }
 
 #[tokio::test]
 async fn nothing_at_all_teaches_the_first_steps() {
-    assert_eq!(run([OsString::from("plasmavmc")]).await, Exit::Ok);
-    assert_eq!(run(["plasmavmc", "--help"].map(OsString::from)).await, Exit::Ok);
-    assert_eq!(run(["plasmavmc", "vm"].map(OsString::from)).await, Exit::Usage);
+    assert_eq!(run([OsString::from("plasmavmc")]).await, ExitKind::Ok);
+    assert_eq!(run(["plasmavmc", "--help"].map(OsString::from)).await, ExitKind::Ok);
+    assert_eq!(run(["plasmavmc", "vm"].map(OsString::from)).await, ExitKind::Usage);
 }

@@ -2,11 +2,11 @@
 
 use plasmavmc_proto::api::{Limits, Role, User};
 
-use super::clock_time;
+use super::format_timestamp;
 use super::table::Table;
-use crate::parse::show_size_mb;
+use crate::parse::format_size_mb;
 
-pub fn role_word(role: Role) -> &'static str {
+pub fn role_name(role: Role) -> &'static str {
     match role {
         Role::Unspecified => "no role",
         Role::Viewer => "viewer",
@@ -21,15 +21,15 @@ pub fn limits_text(limits: Option<&Limits>) -> String {
         return "all".to_owned();
     };
     let mut text = format!("{}={}", limits.key, limits.value);
-    let size = |mb: u64| (mb > 0).then(|| show_size_mb(mb));
+    let size = |mb: u64| (mb > 0).then(|| format_size_mb(mb));
     let count = (limits.max_vms > 0).then(|| limits.max_vms.to_string());
-    for (most, what) in [
+    for (max, what) in [
         (count, "VMs"),
         (size(limits.max_memory_mb), "memory"),
         (size(limits.max_disk_mb), "disks"),
     ] {
-        if let Some(most) = most {
-            text.push_str(&format!(", {most} {what}"));
+        if let Some(max) = max {
+            text.push_str(&format!(", {max} {what}"));
         }
     }
     if !limits.networks.is_empty() {
@@ -46,17 +46,17 @@ pub fn users_table(users: &[User], colours: bool) -> String {
     for user in users {
         let until = match user.expires_at_ms {
             0 => "never".to_owned(),
-            at => clock_time(at),
+            at => format_timestamp(at),
         };
-        table.row(vec![
+        table.add_row(vec![
             user.name.clone().into(),
-            role_word(user.role()).into(),
-            clock_time(user.created_at_ms).into(),
+            role_name(user.role()).into(),
+            format_timestamp(user.created_at_ms).into(),
             until.into(),
             limits_text(user.only.as_ref()).into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 #[cfg(test)]

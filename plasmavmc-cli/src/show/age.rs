@@ -16,7 +16,7 @@ pub fn age(now_ms: u64, then_ms: u64) -> String {
 }
 
 /// A duration: `350ms`, `2.4s`, `75s`, `12m`.
-pub fn milliseconds(ms: u64) -> String {
+pub fn format_duration_ms(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms}ms"),
         1000..10_000 => format!("{}.{}s", ms / 1000, ms % 1000 / 100),
@@ -25,7 +25,7 @@ pub fn milliseconds(ms: u64) -> String {
 }
 
 /// The time in UTC, to the second; RFC 3339.
-pub fn clock_time(ms: u64) -> String {
+pub fn format_timestamp(ms: u64) -> String {
     if ms == 0 {
         return String::new();
     }
@@ -57,11 +57,14 @@ mod tests {
             assert_eq!(age(1_000_000_000, then), text);
         }
         assert_eq!(
-            (milliseconds(350), milliseconds(2450)),
+            (format_duration_ms(350), format_duration_ms(2450)),
             ("350ms".to_owned(), "2.4s".to_owned())
         );
-        assert_eq!((milliseconds(75_000), clock_time(0)), ("75s".to_owned(), String::new()));
-        assert_eq!(clock_time(1_700_000_000_123), "2023-11-14T22:13:20Z");
-        assert_eq!(clock_time(u64::MAX), u64::MAX.to_string());
+        assert_eq!(
+            (format_duration_ms(75_000), format_timestamp(0)),
+            ("75s".to_owned(), String::new())
+        );
+        assert_eq!(format_timestamp(1_700_000_000_123), "2023-11-14T22:13:20Z");
+        assert_eq!(format_timestamp(u64::MAX), u64::MAX.to_string());
     }
 }

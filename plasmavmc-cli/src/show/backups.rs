@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use plasmavmc_proto::api::{BackupCoverage, BackupPlan, BackupState, BackupTarget, Snapshot, VmBackup};
 
-use super::age::{age, clock_time};
-use super::images::show_bytes;
-use super::table::{Cell, Table, Tone};
+use super::age::{age, format_timestamp};
+use super::images::format_bytes;
+use super::table::{Cell, CellStyle, Table};
 
 /// As restic shows it.
 pub fn short_id(id: &str) -> &str {
@@ -15,7 +15,7 @@ pub fn short_id(id: &str) -> &str {
 
 fn consistency(word: &str) -> Cell {
     match word {
-        "crash" => Cell::toned("crash-consistent", Tone::Warning),
+        "crash" => Cell::styled("crash-consistent", CellStyle::Warning),
         "frozen" => "consistent".to_owned().into(),
         "off" => "VM was off".to_owned().into(),
         other => other.to_owned().into(),
@@ -25,30 +25,30 @@ fn consistency(word: &str) -> Cell {
 pub fn snapshots_table(snapshots: &[Snapshot], colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&["NAME", "CREATED", "AGE", "CONSISTENCY", "HOSTS", "DESCRIPTION"]);
     for snapshot in snapshots {
-        table.row(vec![
+        table.add_row(vec![
             snapshot.name.clone().into(),
-            clock_time(snapshot.created_at_ms).into(),
+            format_timestamp(snapshot.created_at_ms).into(),
             Cell::number(age(now_ms, snapshot.created_at_ms)),
             consistency(&snapshot.consistency),
             match snapshot.hosts.as_slice() {
-                [] => Cell::toned("none reachable", Tone::Bad),
+                [] => Cell::styled("none reachable", CellStyle::Bad),
                 hosts => hosts.join(",").into(),
             },
             snapshot.description.clone().into(),
         ]);
     }
-    or_else(
+    render_or(
         &table,
         colours,
         "no snapshots; create one with 'plasmavmc vm snapshot create'",
     )
 }
 
-fn or_else(table: &Table, colours: bool, empty: &str) -> String {
+fn render_or(table: &Table, colours: bool, empty: &str) -> String {
     if table.is_empty() {
         empty.to_owned()
     } else {
-        table.written(colours)
+        table.render(colours)
     }
 }
 
@@ -60,54 +60,54 @@ pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String
             true => backup.vm_name.clone(),
             false => format!("{} (another VM, {})", backup.vm_name, short_id(&backup.vm_id)),
         };
-        table.row(vec![
+        table.add_row(vec![
             short_id(&backup.id).to_owned().into(),
             vm.into(),
-            clock_time(backup.created_at_ms).into(),
+            format_timestamp(backup.created_at_ms).into(),
             Cell::number(age(now_ms, backup.created_at_ms)),
             consistency(&backup.consistency),
             backup.plan.clone().into(),
-            Cell::number(show_bytes(backup.data_bytes)),
-            Cell::number(show_bytes(backup.added_bytes)),
+            Cell::number(format_bytes(backup.data_bytes)),
+            Cell::number(format_bytes(backup.added_bytes)),
         ]);
     }
-    or_else(&table, colours, "no backups; create one with 'plasmavmc backup create'")
+    render_or(&table, colours, "no backups; create one with 'plasmavmc backup create'")
 }
 
-pub fn states_table(states: &[BackupState], colours: bool, now_ms: u64) -> String {
+pub fn backup_states_table(states: &[BackupState], colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&["VM", "TARGET", "PLAN", "LAST BACKUP", "RESTORE-TESTED", "PROBLEM"]);
     let ago = |at_ms| match at_ms {
-        0 => Cell::toned("none", Tone::Warning),
+        0 => Cell::styled("none", CellStyle::Warning),
         at_ms => format!("{} old", age(now_ms, at_ms)).into(),
     };
     for state in states {
-        table.row(vec![
+        table.add_row(vec![
             state.vm_name.clone().into(),
             state.target.clone().into(),
             state.plan.clone().into(),
             ago(state.last_at_ms),
             ago(state.booted_at_ms),
-            Cell::toned(&state.problem, Tone::Bad),
+            Cell::styled(&state.problem, CellStyle::Bad),
         ]);
     }
-    or_else(&table, colours, "no VM has disks")
+    render_or(&table, colours, "no VM has disks")
 }
 
 pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
     let mut table = Table::new(&["NAME", "REPOSITORY", "MODE", "KEY SAVED", "PROBLEM"]);
     for target in targets {
-        table.row(vec![
+        table.add_row(vec![
             target.name.clone().into(),
             target.url.clone().into(),
             if target.is_append_only { "append-only" } else { "" }.to_owned().into(),
             match target.is_key_confirmed {
-                true => Cell::toned("confirmed", Tone::Good),
-                false => Cell::toned("not confirmed", Tone::Bad),
+                true => Cell::styled("confirmed", CellStyle::Good),
+                false => Cell::styled("not confirmed", CellStyle::Bad),
             },
-            Cell::toned(&target.problem, Tone::Bad),
+            Cell::styled(&target.problem, CellStyle::Bad),
         ]);
     }
-    or_else(
+    render_or(
         &table,
         colours,
         "no backup targets; add one with 'plasmavmc backup target add'",
@@ -131,7 +131,7 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
             .into_iter()
             .zip(["last", "daily", "weekly", "monthly", "yearly"])
             .filter(|(count, _)| *count > 0);
-        table.row(vec![
+        table.add_row(vec![
             plan.name.clone().into(),
             plan.target.clone().into(),
             if vms.is_empty() {
@@ -155,7 +155,7 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
             .into(),
         ]);
     }
-    or_else(
+    render_or(
         &table,
         colours,
         "no backup plans; create one with 'plasmavmc backup plan set'",
@@ -166,18 +166,18 @@ pub(super) fn coverage_text(backups: BackupCoverage, now_ms: u64) -> String {
     let BackupCoverage {
         vms,
         backed_up,
-        known_to_boot,
+        restore_tested,
         ..
     } = backups;
     let old = |at_ms| format!("at most {} old", age(now_ms, at_ms));
-    match (backed_up, known_to_boot) {
+    match (backed_up, restore_tested) {
         (0, _) => "none; see 'plasmavmc backup --help'".to_owned(),
         (_, 0) => format!(
             "{backed_up} of {vms} VMs with disks, {}; none restore-tested",
             old(backups.oldest_at_ms)
         ),
         _ => format!(
-            "{backed_up} of {vms} VMs with disks, {}; {known_to_boot} restore-tested, {}",
+            "{backed_up} of {vms} VMs with disks, {}; {restore_tested} restore-tested, {}",
             old(backups.oldest_at_ms),
             old(backups.oldest_booted_at_ms)
         ),

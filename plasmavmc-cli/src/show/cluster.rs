@@ -3,12 +3,12 @@
 use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{ClusterMember, ClusterStatus, SetTimingsResponse, VmFate};
 
-use super::age::milliseconds;
-use super::detail::Detail;
-use super::table::{Cell, Table, Tone};
+use super::age::format_duration_ms;
+use super::detail::DetailView;
+use super::table::{Cell, CellStyle, Table};
 
 pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     detail.line("failover", failover_text(status));
     detail.line("cluster", &status.cluster_id);
     let quorum = if status.has_quorum {
@@ -30,7 +30,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         (false, 0) => "unknown without a quorum".to_owned(),
         (false, _) => format!("unknown without a quorum; last known total: {all}"),
     };
-    detail.line("hosts", counted(status.hosts_alive, status.hosts, "online"));
+    detail.line("hosts", counted(status.hosts_online, status.hosts, "online"));
     if status.witnesses > 0 {
         detail.line("witnesses", status.witnesses.to_string());
     }
@@ -40,7 +40,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         let latency = format!("{:.1} ms", status.commit_latency_ms);
         let of_lease = match status.freeze_after_ms {
             0 => String::new(),
-            lease_ms => format!(" (lease duration: {})", milliseconds(lease_ms)),
+            lease_ms => format!(" (lease duration: {})", format_duration_ms(lease_ms)),
         };
         detail.line("commit latency", latency + &of_lease);
     }
@@ -54,58 +54,58 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         .line("version", &status.version);
     detail.lines("warnings", status.warnings.iter());
     if status.members.is_empty() {
-        return detail.written();
+        return detail.render();
     }
-    format!("{}\n\n{}", detail.written(), members_table(&status.members, colours))
+    format!("{}\n\n{}", detail.render(), members_table(&status.members, colours))
 }
 
 /// Whether all VMs that are meant to would survive the loss of any host.
 fn failover_text(status: &ClusterStatus) -> String {
-    const NAMED: usize = 3;
+    const MAX_NAMES: usize = 3;
     let tolerance = status.tolerance.clone().unwrap_or_default();
     let waiting = &tolerance.vms;
     let answer = match waiting.len() {
         _ if tolerance.verdict() == Verdict::Tolerant => "yes".to_owned(),
         0 if status.has_quorum && status.tolerance.is_none() => "unknown, this server is too old".to_owned(),
         0 => "no, quorum would be lost".to_owned(),
-        1..=NAMED => format!("no, not protected: {}", waiting.join(", ")),
+        1..=MAX_NAMES => format!("no, not protected: {}", waiting.join(", ")),
         all => format!(
             "no, not protected: {} and {} more",
-            waiting[..NAMED].join(", "),
-            all - NAMED
+            waiting[..MAX_NAMES].join(", "),
+            all - MAX_NAMES
         ),
     };
     format!("tolerates a host failure: {answer}")
 }
 
-pub fn fates_table(fates: &[VmFate], colours: bool) -> String {
+pub fn host_loss_table(fates: &[VmFate], colours: bool) -> String {
     if fates.is_empty() {
         return "no VMs would be affected".to_owned();
     }
     let mut table = Table::new(&["VM", "WOULD RUN ON", "OUTCOME"]);
     for fate in fates {
         let host = match fate.host.as_str() {
-            "" => Cell::toned("nowhere", Tone::Bad),
-            host => Cell::toned(host, Tone::Good),
+            "" => Cell::styled("nowhere", CellStyle::Bad),
+            host => Cell::styled(host, CellStyle::Good),
         };
-        table.row(vec![fate.vm.clone().into(), host, fate.text.clone().into()]);
+        table.add_row(vec![fate.vm.clone().into(), host, fate.text.clone().into()]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 /// The timings for silent hosts, and the hosts whose heartbeats report different ones.
-fn timings_lines(detail: &mut Detail, status: &ClusterStatus) {
+fn timings_lines(detail: &mut DetailView, status: &ClusterStatus) {
     // A server of an earlier version does not report all of them.
     if status.heartbeat_ms > 0 {
         let [heartbeat, freeze, failover] =
-            [status.heartbeat_ms, status.freeze_after_ms, status.failover_after_ms].map(milliseconds);
+            [status.heartbeat_ms, status.freeze_after_ms, status.failover_after_ms].map(format_duration_ms);
         detail.line(
             "timings",
             format!("heartbeat {heartbeat}, freeze after {freeze}, failover after {failover}"),
         );
     }
     let others = status.other_timings.iter().map(|other| {
-        let [freeze, failover] = [other.freeze_after_ms, other.failover_after_ms].map(milliseconds);
+        let [freeze, failover] = [other.freeze_after_ms, other.failover_after_ms].map(format_duration_ms);
         format!("{}: freeze after {freeze}, failover after {failover}", other.host)
     });
     detail.lines("other timings", others);
@@ -121,30 +121,30 @@ pub fn timings_table(answer: &SetTimingsResponse, colours: bool) -> String {
         ("failover-after", before.failover_after_ms, after.failover_after_ms),
     ];
     for (name, was, is) in rows {
-        let tone = if was == is { Tone::Plain } else { Tone::Good };
-        table.row(vec![
+        let tone = if was == is { CellStyle::Plain } else { CellStyle::Good };
+        table.add_row(vec![
             name.to_owned().into(),
-            milliseconds(was).into(),
-            Cell::toned(milliseconds(is), tone),
+            format_duration_ms(was).into(),
+            Cell::styled(format_duration_ms(is), tone),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 /// What a failure would cost. Long lists are cut; the API returns them in full.
-fn protection_lines(detail: &mut Detail, status: &ClusterStatus) {
-    const MOST: usize = 10;
+fn protection_lines(detail: &mut DetailView, status: &ClusterStatus) {
+    const MAX_LINES: usize = 10;
     let leases = status.leases.iter().map(|lease| {
-        let (vms, host, left) = (lease.leased_vms, &lease.host, milliseconds(lease.left_ms));
+        let (vms, host, left) = (lease.leased_vms, &lease.host, format_duration_ms(lease.left_ms));
         format!("{vms} on {host}, lease expires in {left}")
     });
     detail.lines("HA vms", leases);
-    let more = |all: usize| (all > MOST).then(|| format!("and {} more", all - MOST));
-    let unprotected = status.unprotected.iter().take(MOST);
-    let unprotected = unprotected.map(|told| format!("{} on {}: {}", told.vm, told.host, told.reason));
+    let more = |all: usize| (all > MAX_LINES).then(|| format!("and {} more", all - MAX_LINES));
+    let unprotected = status.unprotected.iter().take(MAX_LINES);
+    let unprotected = unprotected.map(|entry| format!("{} on {}: {}", entry.vm, entry.host, entry.reason));
     detail.lines("without HA", unprotected.chain(more(status.unprotected.len())));
-    let losses = status.losses.iter().take(MOST);
-    let losses = losses.map(|loss| format!("if {} fails: {}", loss.host, loss.homeless.join(", ")));
+    let losses = status.losses.iter().take(MAX_LINES);
+    let losses = losses.map(|loss| format!("if {} fails: {}", loss.host, loss.unplaceable.join(", ")));
     detail.lines("no capacity", losses.chain(more(status.losses.len())));
 }
 
@@ -159,22 +159,22 @@ pub fn members_table(members: &[ClusterMember], colours: bool) -> String {
     let mut table = Table::new(&["MEMBER", "NAME", "ROLE", "REACHABLE", "ADDRESS"]);
     for member in members {
         let role = if member.role == "leader" {
-            Tone::Good
+            CellStyle::Good
         } else {
-            Tone::Plain
+            CellStyle::Plain
         };
         let reachable = if member.is_reachable {
-            Cell::toned("yes", Tone::Plain)
+            Cell::styled("yes", CellStyle::Plain)
         } else {
-            Cell::toned("no", Tone::Bad)
+            Cell::styled("no", CellStyle::Bad)
         };
-        table.row(vec![
+        table.add_row(vec![
             Cell::number(member.id),
             member.name.clone().into(),
-            Cell::toned(role_text(member), role),
+            Cell::styled(role_text(member), role),
             reachable,
             member.address.clone().into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }

@@ -1,15 +1,15 @@
 //! Details of one object, one line per property.
 
 use super::table::printable;
-use crate::fields::{Node, kind};
+use crate::fields::{Node, describe_value};
 
 /// Names on the left, values aligned on the right.
 #[derive(Debug, Default)]
-pub struct Detail {
+pub struct DetailView {
     lines: Vec<(String, String)>,
 }
 
-impl Detail {
+impl DetailView {
     pub fn new() -> Self {
         Self::default()
     }
@@ -30,7 +30,7 @@ impl Detail {
         self
     }
 
-    pub fn written(&self) -> String {
+    pub fn render(&self) -> String {
         let width = self
             .lines
             .iter()
@@ -43,17 +43,17 @@ impl Detail {
 }
 
 /// A group of fields on one line: `name=root size_mb=1024`.
-pub fn on_one_line(node: &Node) -> String {
+pub fn format_inline(node: &Node) -> String {
     match node {
         Node::Mapping(fields) => {
             let field = |(name, value): (&Node, &Node)| match value {
-                Node::Mapping(_) => on_one_line(value),
-                _ => format!("{}={}", on_one_line(name), on_one_line(value)),
+                Node::Mapping(_) => format_inline(value),
+                _ => format!("{}={}", format_inline(name), format_inline(value)),
             };
             fields.iter().map(field).collect::<Vec<_>>().join(" ")
         }
-        Node::Sequence(items) => items.iter().map(on_one_line).collect::<Vec<_>>().join(","),
+        Node::Sequence(items) => items.iter().map(format_inline).collect::<Vec<_>>().join(","),
         Node::String(text) => text.clone(),
-        other => kind(other),
+        other => describe_value(other),
     }
 }

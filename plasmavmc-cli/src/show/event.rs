@@ -2,7 +2,7 @@
 
 use plasmavmc_proto::api::Event;
 
-use super::clock_time;
+use super::format_timestamp;
 use super::table::printable;
 
 /// Time, kind, subject and message.
@@ -11,7 +11,7 @@ pub fn event_line(event: &Event) -> String {
     let about: Vec<&str> = about.into_iter().filter(|name| !name.is_empty()).collect();
     let line = format!(
         "{:<20}  {:<18} {:<20} {}",
-        clock_time(event.at_ms),
+        format_timestamp(event.at_ms),
         event.kind,
         about.join("@"),
         event.text

@@ -3,30 +3,34 @@
 use plasmavmc_proto::api::guest_part::State;
 use plasmavmc_proto::api::{GuestHealth, GuestInfo, GuestPart};
 
-use super::detail::Detail;
-use super::images::show_bytes;
-use super::table::{Cell, Table, Tone, printable};
-use super::{age, milliseconds};
+use super::detail::DetailView;
+use super::images::format_bytes;
+use super::table::{Cell, CellStyle, Table, printable};
+use super::{age, format_duration_ms};
 
 /// A clock that is further off is worth a word.
-const CLOCK_MS: u64 = 1000;
+const MAX_CLOCK_SKEW_MS: u64 = 1000;
 
 /// The parts in a table, and below it what to do.
 pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&["PART", "STATE", "PROBLEM"]);
     for part in &health.parts {
         let state = match part.state() {
-            State::Ok => Cell::toned("ok", Tone::Good),
-            State::Broken => Cell::toned("broken", Tone::Bad),
-            State::Unknown | State::Unspecified => Cell::toned("unknown", Tone::Warning),
+            State::Ok => Cell::styled("ok", CellStyle::Good),
+            State::Broken => Cell::styled("broken", CellStyle::Bad),
+            State::Unknown | State::Unspecified => Cell::styled("unknown", CellStyle::Warning),
         };
-        table.row(vec![part.name.clone().into(), state, part.problem.clone().into()]);
+        table.add_row(vec![part.name.clone().into(), state, part.problem.clone().into()]);
     }
-    let mut lines = vec![table.written(colours)];
+    let mut lines = vec![table.render(colours)];
     lines.extend(remedies(&health.parts));
     lines.push(match health.boot_id.as_str() {
-        "" => format!("last response: {}", answered(health, now_ms)),
-        boot => format!("last response: {}, boot {}", answered(health, now_ms), printable(boot)),
+        "" => format!("last response: {}", last_response_text(health, now_ms)),
+        boot => format!(
+            "last response: {}, boot {}",
+            last_response_text(health, now_ms),
+            printable(boot)
+        ),
     });
     lines.join("\n")
 }
@@ -44,9 +48,9 @@ fn remedies(parts: &[GuestPart]) -> Vec<String> {
 }
 
 /// An answer that is younger came during the check.
-const JUST_NOW_MS: u64 = 4000;
+const RECENT_RESPONSE_MS: u64 = 4000;
 
-fn answered(health: &GuestHealth, now_ms: u64) -> String {
+fn last_response_text(health: &GuestHealth, now_ms: u64) -> String {
     match age(now_ms, health.checked_at_ms).as_str() {
         "" => "none since the server started".to_owned(),
         ago => format!("{ago} ago"),
@@ -62,12 +66,12 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
         .any(|part| part.name == "agent" && part.state() == State::Ok);
     let agent = match answers {
         true => "responding",
-        false if now_ms.saturating_sub(health.checked_at_ms) < JUST_NOW_MS => {
+        false if now_ms.saturating_sub(health.checked_at_ms) < RECENT_RESPONSE_MS => {
             "responded recently, but did not complete the check"
         }
         false => "not responding",
     };
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     detail
         .line(
             "server to QEMU",
@@ -84,7 +88,7 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
             },
         )
         .line("agent", agent)
-        .line("last response", answered(health, now_ms))
+        .line("last response", last_response_text(health, now_ms))
         .line(
             "queue",
             match channel.command.as_str() {
@@ -96,7 +100,7 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
         .parts
         .iter()
         .filter(|part| matches!(part.name.as_str(), "port" | "agent"));
-    let mut lines = vec![detail.written()];
+    let mut lines = vec![detail.render()];
     lines.extend(remedies(&channel.cloned().collect::<Vec<_>>()));
     lines.join("\n")
 }
@@ -104,9 +108,9 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
 pub fn info_text(info: &GuestInfo) -> String {
     let clock = info.clock_offset_ms;
     let clock = match (clock.unsigned_abs(), clock > 0) {
-        (0..=CLOCK_MS, _) => "in sync with the host".to_owned(),
-        (off, true) => format!("{} ahead of the host", milliseconds(off)),
-        (off, false) => format!("{} behind the host", milliseconds(off)),
+        (0..=MAX_CLOCK_SKEW_MS, _) => "in sync with the host".to_owned(),
+        (off, true) => format!("{} ahead of the host", format_duration_ms(off)),
+        (off, false) => format!("{} behind the host", format_duration_ms(off)),
     };
     let file_systems = info.file_systems.iter().map(|one| match one.total_bytes {
         0 => format!("{} ({})", one.mountpoint, one.r#type),
@@ -114,8 +118,8 @@ pub fn info_text(info: &GuestInfo) -> String {
             "{} ({}), {} of {} used",
             one.mountpoint,
             one.r#type,
-            show_bytes(one.used_bytes),
-            show_bytes(total)
+            format_bytes(one.used_bytes),
+            format_bytes(total)
         ),
     });
     let interfaces = info.interfaces.iter().map(|one| {
@@ -123,19 +127,19 @@ pub fn info_text(info: &GuestInfo) -> String {
         let words: Vec<&str> = words.map(String::as_str).filter(|word| !word.is_empty()).collect();
         words.join(" ")
     });
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     detail
         .line("name", info.hostname.as_str())
         .line("system", info.os.as_str())
         .line("kernel", info.kernel.as_str())
-        .line("uptime", milliseconds(info.uptime_s.saturating_mul(1000)))
+        .line("uptime", format_duration_ms(info.uptime_s.saturating_mul(1000)))
         .line("boot", info.boot_id.as_str())
         .line("clock", clock)
         .line("guest agent", info.agent_version.as_str())
         .lines("file systems", file_systems)
         .lines("network", interfaces)
         .line("logged in", info.users.join(", "));
-    detail.written()
+    detail.render()
 }
 
 #[cfg(test)]

@@ -2,29 +2,32 @@
 
 use plasmavmc_proto::api::{BalanceMove, Host, LeavingVm, Network, Pool, host, leaving_vm};
 
-use super::detail::Detail;
-use super::milliseconds;
-use super::table::{Cell, Table, Tone};
-use crate::parse::show_size_mb;
+use super::detail::DetailView;
+use super::format_duration_ms;
+use super::table::{Cell, CellStyle, Table};
+use crate::parse::format_size_mb;
 
-fn state_text(host: &Host) -> (String, Tone) {
+fn state_text(host: &Host) -> (String, CellStyle) {
     match host.state() {
-        host::State::Unspecified => ("unspecified".to_owned(), Tone::Plain),
-        host::State::Alive => ("online".to_owned(), Tone::Good),
-        host::State::Silent => (format!("unreachable ({})", milliseconds(host.last_heard_ms)), Tone::Bad),
-        host::State::New => ("new".to_owned(), Tone::Faint),
-        host::State::Fenced => ("fenced".to_owned(), Tone::Bad),
-        host::State::Witness => ("witness".to_owned(), Tone::Plain),
+        host::State::Unspecified => ("unspecified".to_owned(), CellStyle::Plain),
+        host::State::Alive => ("online".to_owned(), CellStyle::Good),
+        host::State::Silent => (
+            format!("unreachable ({})", format_duration_ms(host.heartbeat_age_ms)),
+            CellStyle::Bad,
+        ),
+        host::State::New => ("new".to_owned(), CellStyle::Faint),
+        host::State::Fenced => ("fenced".to_owned(), CellStyle::Bad),
+        host::State::Witness => ("witness".to_owned(), CellStyle::Plain),
     }
 }
 
-fn mode_text(host: &Host) -> (&'static str, Tone) {
+fn mode_text(host: &Host) -> (&'static str, CellStyle) {
     match host.mode() {
-        host::Mode::Unspecified => ("unspecified", Tone::Plain),
-        host::Mode::Active => ("active", Tone::Plain),
-        host::Mode::Draining => ("draining", Tone::Warning),
-        host::Mode::Maintenance => ("maintenance", Tone::Warning),
-        host::Mode::ShuttingDown => ("shutting down", Tone::Warning),
+        host::Mode::Unspecified => ("unspecified", CellStyle::Plain),
+        host::Mode::Active => ("active", CellStyle::Plain),
+        host::Mode::Draining => ("draining", CellStyle::Warning),
+        host::Mode::Maintenance => ("maintenance", CellStyle::Warning),
+        host::Mode::ShuttingDown => ("shutting down", CellStyle::Warning),
     }
 }
 
@@ -44,23 +47,23 @@ pub fn hosts_table(hosts: &[Host], colours: bool) -> String {
         let (mode, mode_tone) = mode_text(host);
         let accelerator = host.accelerator.split([' ', ':', ',']).next().unwrap_or_default();
         // A witness runs no VMs.
-        let carried = |text: String| match host.state() {
+        let usage_cell = |text: String| match host.state() {
             host::State::Witness => Cell::number("-"),
             _ => Cell::number(text),
         };
-        let (used_mb, memory_mb) = (show_size_mb(host.memory_used_mb), show_size_mb(host.memory_mb));
-        table.row(vec![
+        let (used_mb, memory_mb) = (format_size_mb(host.memory_used_mb), format_size_mb(host.memory_mb));
+        table.add_row(vec![
             host.name.clone().into(),
-            Cell::toned(state, state_tone),
-            Cell::toned(mode, mode_tone),
-            carried(host.vms.to_string()),
-            carried(format!("{}/{}", host.vcpus_used, host.vcpus)),
-            carried(format!("{used_mb}/{memory_mb}")),
+            Cell::styled(state, state_tone),
+            Cell::styled(mode, mode_tone),
+            usage_cell(host.vms.to_string()),
+            usage_cell(format!("{}/{}", host.vcpus_used, host.vcpus)),
+            usage_cell(format!("{used_mb}/{memory_mb}")),
             accelerator.into(),
             host.addresses.join(",").into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 pub fn moves_table(moves: &[BalanceMove], colours: bool) -> String {
@@ -68,29 +71,29 @@ pub fn moves_table(moves: &[BalanceMove], colours: bool) -> String {
     for next in moves {
         let sends = if next.copies_disks { "disks, memory" } else { "memory" };
         let cells = [next.vm.as_str(), &next.from, &next.to, sends, &next.gain];
-        table.row(cells.map(Cell::from).into());
+        table.add_row(cells.map(Cell::from).into());
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 pub fn pools_table(pools: &[Pool], colours: bool) -> String {
     let mut table = Table::new(&["NAME", "HOST", "SHARED", "FREE", "SIZE", "DIRECTORY"]);
     for pool in pools {
         // A host of an older version does not report it.
-        let room = |mb: u64| match pool.directory.as_str() {
+        let space_cell = |mb: u64| match pool.directory.as_str() {
             "" => Cell::number("-"),
-            _ => Cell::number(show_room_mb(mb)),
+            _ => Cell::number(format_space_mb(mb)),
         };
-        table.row(vec![
+        table.add_row(vec![
             pool.name.clone().into(),
             pool.host.clone().into(),
             if pool.shared { "yes" } else { "no" }.into(),
-            room(pool.free_mb),
-            room(pool.size_mb),
+            space_cell(pool.free_mb),
+            space_cell(pool.size_mb),
             pool.directory.clone().into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 pub fn networks_table(networks: &[Network], colours: bool) -> String {
@@ -110,24 +113,24 @@ pub fn networks_table(networks: &[Network], colours: bool) -> String {
             None => host.clone(),
         });
         let hosts = match (network.hosts.as_slice(), network.bridge.as_str()) {
-            ([], "") => Cell::toned("none", Tone::Warning),
-            ([], _) if network.vlan != 0 => Cell::toned("none (no network card for the VLAN)", Tone::Warning),
-            ([], _) => Cell::toned("none (bridge not found)", Tone::Warning),
+            ([], "") => Cell::styled("none", CellStyle::Warning),
+            ([], _) if network.vlan != 0 => Cell::styled("none (no network card for the VLAN)", CellStyle::Warning),
+            ([], _) => Cell::styled("none (bridge not found)", CellStyle::Warning),
             _ => hosts.collect::<Vec<_>>().join(",").into(),
         };
         let isolated = if network.isolated { ", isolated" } else { "" };
-        table.row(vec![
+        table.add_row(vec![
             network.name.clone().into(),
             format!("{}{isolated}", network.subnet).into(),
             bridges.join(", ").into(),
             hosts,
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 /// Rounded, because file systems rarely have a round size.
-pub(super) fn show_room_mb(mb: u64) -> String {
+pub(super) fn format_space_mb(mb: u64) -> String {
     match mb {
         0..10_240 => format!("{mb}M"),
         _ => format!("{}G", mb / 1024),
@@ -135,20 +138,23 @@ pub(super) fn show_room_mb(mb: u64) -> String {
 }
 
 pub fn host_text(host: &Host) -> String {
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     detail.line("name", &host.name).line("id", &host.id);
     detail.line("state", state_text(host).0).line("mode", mode_text(host).0);
     if host.state() == host::State::Witness {
         detail.line("addresses", host.addresses.join(", "));
-        return detail.written();
+        return detail.render();
     }
-    detail.line("last seen", format!("{} ago", milliseconds(host.last_heard_ms)));
+    detail.line(
+        "last seen",
+        format!("{} ago", format_duration_ms(host.heartbeat_age_ms)),
+    );
     detail
         .line("addresses", host.addresses.join(", "))
         .line("epoch", host.epoch.to_string());
     detail.line("vms", host.vms.to_string());
     detail.line("vcpus", format!("{} of {} allocated", host.vcpus_used, host.vcpus));
-    let (used, all) = (show_size_mb(host.memory_used_mb), show_size_mb(host.memory_mb));
+    let (used, all) = (format_size_mb(host.memory_used_mb), format_size_mb(host.memory_mb));
     detail.line("memory", format!("{used} of {all} allocated"));
     detail
         .line("pools", host.pools.join(", "))
@@ -166,7 +172,7 @@ pub fn host_text(host: &Host) -> String {
     });
     detail.lines("remaining", leaving);
     detail.lines("warnings", host.warnings.iter());
-    detail.written()
+    detail.render()
 }
 
 #[cfg(test)]

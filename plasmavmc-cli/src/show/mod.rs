@@ -27,95 +27,95 @@ use serde::Serialize;
 
 use crate::args::{Form, Global};
 use crate::failure::Failure;
-use crate::fields::{Described, Node, node_of};
+use crate::fields::{ApiMessage, Node, to_node};
 
-pub use access::{limits_text, role_word, users_table};
-pub use age::{age, clock_time, milliseconds};
-pub use backups::{backups_table, plans_table, short_id, snapshots_table, states_table, targets_table};
-pub use cluster::{fates_table, members_table, status_text, timings_table};
+pub use access::{limits_text, role_name, users_table};
+pub use age::{age, format_duration_ms, format_timestamp};
+pub use backups::{backup_states_table, backups_table, plans_table, short_id, snapshots_table, targets_table};
+pub use cluster::{host_loss_table, members_table, status_text, timings_table};
 pub use event::event_line;
 pub use guests::{channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
-pub use images::{images_table, offers_table};
+pub use images::{catalogue_table, images_table};
 pub use operations::{item_line, operation_text, operations_table};
-pub use table::{Cell, Table, Tone, printable};
+pub use table::{Cell, CellStyle, Table, printable};
 pub use usage::usage_text;
-pub use vms::{addresses, explain_text, state_word, vm_line, vm_text, vms_table};
+pub use vms::{explain_text, private_addresses, state_name, vm_line, vm_text, vms_table};
 pub use volume::volumes_table;
 
 /// The output settings of this command.
 #[derive(Debug, Clone, Copy)]
-pub struct Screen {
-    pub form: Form,
+pub struct Printer {
+    pub format: Form,
     pub quiet: bool,
     pub colours: bool,
     /// Standard error is a terminal, so a line can be updated in place.
-    pub is_live: bool,
+    pub is_terminal: bool,
     pub now_ms: u64,
 }
 
-impl Screen {
-    pub fn of(global: &Global) -> Self {
+impl Printer {
+    pub fn new(global: &Global) -> Self {
         Self {
-            form: global.output,
+            format: global.output,
             quiet: global.quiet,
             colours: !global.no_color && AutoStream::choice(&io::stdout()) != ColorChoice::Never,
-            is_live: io::stderr().is_terminal(),
+            is_terminal: io::stderr().is_terminal(),
             now_ms: now_ms(),
         }
     }
 
     /// Prints one message: as text for people, otherwise in full.
-    pub fn one<M: Described>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
-        match self.form {
+    pub fn print_one<M: ApiMessage>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        match self.format {
             Form::Table => print(&text()),
-            form => print(&written(form, &node_of(message))),
+            form => print(&serialize(form, &to_node(message))),
         }
     }
 
     /// Prints a list of messages.
-    pub fn list<M: Described>(&self, messages: &[M], text: impl FnOnce() -> String) -> Result<(), Failure> {
-        match self.form {
+    pub fn print_list<M: ApiMessage>(&self, messages: &[M], text: impl FnOnce() -> String) -> Result<(), Failure> {
+        match self.format {
             Form::Table => print(&text()),
-            form => print(&written(form, &messages.iter().map(node_of).collect::<Node>())),
+            form => print(&serialize(form, &messages.iter().map(to_node).collect::<Node>())),
         }
     }
 
     /// Prints one message of an endless stream: as one line, or as a YAML document of its own.
-    pub fn streamed(&self, node: impl FnOnce() -> Node, text: impl FnOnce() -> String) -> Result<(), Failure> {
-        match self.form {
+    pub fn print_streamed(&self, node: impl FnOnce() -> Node, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        match self.format {
             Form::Table => print(&text()),
             Form::Json => print(&serde_json::to_string(&node()).unwrap_or_default()),
-            Form::Yaml => print(&format!("---\n{}", written(Form::Yaml, &node()))),
+            Form::Yaml => print(&format!("---\n{}", serialize(Form::Yaml, &node()))),
         }
     }
 
     /// Prints any other value.
-    pub fn value(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
-        match self.form {
+    pub fn print_value(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        match self.format {
             Form::Table => print(&text()),
-            form => print(&written(form, value)),
+            form => print(&serialize(form, value)),
         }
     }
 
     /// Prints additional information for people. Programs and `--quiet` get none.
-    pub fn note(&self, text: &str) {
-        if !self.quiet && self.form == Form::Table {
+    pub fn print_note(&self, text: &str) {
+        if !self.quiet && self.format == Form::Table {
             // If standard error is closed, nobody can be informed about it.
             let _ = writeln!(io::stderr(), "{text}");
         }
     }
 
-    pub fn failure(&self, failure: &Failure) {
-        let text = match self.form {
-            Form::Table => failure.for_people(),
-            Form::Json | Form::Yaml => failure.for_programs().to_string(),
+    pub fn print_error(&self, failure: &Failure) {
+        let text = match self.format {
+            Form::Table => failure.to_text(),
+            Form::Json | Form::Yaml => failure.to_json().to_string(),
         };
         let _ = writeln!(io::stderr(), "{text}");
     }
 }
 
-fn written(form: Form, value: &impl Serialize) -> String {
+fn serialize(form: Form, value: &impl Serialize) -> String {
     // Plain values have a JSON and a YAML form.
     match form {
         Form::Yaml => serde_yaml_ng::to_string(value)

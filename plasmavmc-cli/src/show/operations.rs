@@ -3,25 +3,25 @@
 use plasmavmc_proto::api::operation::State;
 use plasmavmc_proto::api::{Operation, OperationItem, OperationStep, Progress};
 
-use super::detail::Detail;
-use super::images::show_bytes;
-use super::table::{Cell, Table, Tone};
-use super::{age, clock_time, milliseconds};
+use super::detail::DetailView;
+use super::images::format_bytes;
+use super::table::{Cell, CellStyle, Table};
+use super::{age, format_duration_ms, format_timestamp};
 use crate::failure::subject_of;
 
-fn state_text(state: State) -> (&'static str, Tone) {
+fn state_text(state: State) -> (&'static str, CellStyle) {
     match state {
-        State::Unspecified => ("unspecified", Tone::Plain),
-        State::Pending => ("pending", Tone::Warning),
-        State::Running => ("running", Tone::Plain),
-        State::Done => ("done", Tone::Good),
-        State::Failed => ("failed", Tone::Bad),
-        State::Cancelled => ("cancelled", Tone::Faint),
+        State::Unspecified => ("unspecified", CellStyle::Plain),
+        State::Pending => ("pending", CellStyle::Warning),
+        State::Running => ("running", CellStyle::Plain),
+        State::Done => ("done", CellStyle::Good),
+        State::Failed => ("failed", CellStyle::Bad),
+        State::Cancelled => ("cancelled", CellStyle::Faint),
     }
 }
 
 /// The current step, or the result.
-fn says(operation: &Operation) -> String {
+fn status_text(operation: &Operation) -> String {
     match &operation.error {
         Some(error) if error.reason.is_empty() => error.message.clone(),
         Some(error) => format!("{} ({})", error.message, error.reason),
@@ -40,14 +40,14 @@ fn step_text(operation: &Operation) -> String {
         return step.clone();
     }
     match done_bytes.saturating_mul(100).checked_div(total_bytes) {
-        Some(percent) => format!("{step}: {percent}% of {}", show_bytes(total_bytes)),
-        None => format!("{step}: {} so far", show_bytes(done_bytes)),
+        Some(percent) => format!("{step}: {percent}% of {}", format_bytes(total_bytes)),
+        None => format!("{step}: {} so far", format_bytes(done_bytes)),
     }
 }
 
 /// A step, with the time from the beginning of the operation until it began.
 fn step_line(step: &OperationStep, created_at_ms: u64) -> String {
-    let after = milliseconds(step.at_ms.saturating_sub(created_at_ms));
+    let after = format_duration_ms(step.at_ms.saturating_sub(created_at_ms));
     format!("{after:>6}  {}", step.text)
 }
 
@@ -64,21 +64,21 @@ pub fn operations_table(operations: &[Operation], colours: bool, now_ms: u64) ->
     let mut table = Table::new(&["ID", "KIND", "NAME", "STATE", "HOST", "AGE", "STEP"]);
     for operation in operations {
         let (state, tone) = state_text(operation.state());
-        table.row(vec![
+        table.add_row(vec![
             operation.id.clone().into(),
             operation.kind.clone().into(),
             subject_of(operation).into(),
-            Cell::toned(state, tone),
+            Cell::styled(state, tone),
             operation.host.clone().into(),
             age(now_ms, operation.created_at_ms).into(),
-            says(operation).into(),
+            status_text(operation).into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     let about = match operation.image.is_empty() {
         _ if operation.parameters.contains_key("environment") => "environment",
         _ if !operation.subject.is_empty() => "subject",
@@ -104,7 +104,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
         "created",
         format!(
             "{} ({} ago)",
-            clock_time(operation.created_at_ms),
+            format_timestamp(operation.created_at_ms),
             age(now_ms, operation.created_at_ms)
         ),
     );
@@ -112,10 +112,10 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
     let steps = operation.steps.iter();
     detail.lines("steps", steps.map(|step| step_line(step, operation.created_at_ms)));
     detail
-        .line("updated", clock_time(operation.updated_at_ms))
-        .line("deadline", clock_time(operation.deadline_ms));
+        .line("updated", format_timestamp(operation.updated_at_ms))
+        .line("deadline", format_timestamp(operation.deadline_ms));
     if operation.cancel_requested {
         detail.line("cancel", "requested");
     }
-    detail.written()
+    detail.render()
 }

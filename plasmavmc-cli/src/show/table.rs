@@ -4,7 +4,7 @@ use comfy_table::{Attribute, Color, ContentArrangement, presets};
 
 /// What a value says about the health of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tone {
+pub enum CellStyle {
     Plain,
     Good,
     Warning,
@@ -16,16 +16,16 @@ pub enum Tone {
 #[derive(Debug, Clone)]
 pub struct Cell {
     text: String,
-    tone: Tone,
-    is_right: bool,
+    style: CellStyle,
+    is_right_aligned: bool,
 }
 
 impl Cell {
-    pub fn toned(text: impl Into<String>, tone: Tone) -> Self {
+    pub fn styled(text: impl Into<String>, style: CellStyle) -> Self {
         Self {
             text: text.into(),
-            tone,
-            is_right: false,
+            style,
+            is_right_aligned: false,
         }
     }
 
@@ -33,15 +33,15 @@ impl Cell {
     pub fn number(value: impl std::fmt::Display) -> Self {
         Self {
             text: value.to_string(),
-            tone: Tone::Plain,
-            is_right: true,
+            style: CellStyle::Plain,
+            is_right_aligned: true,
         }
     }
 }
 
 impl<T: Into<String>> From<T> for Cell {
     fn from(text: T) -> Self {
-        Cell::toned(text, Tone::Plain)
+        Cell::styled(text, CellStyle::Plain)
     }
 }
 
@@ -60,7 +60,7 @@ impl Table {
         }
     }
 
-    pub fn row(&mut self, cells: Vec<Cell>) {
+    pub fn add_row(&mut self, cells: Vec<Cell>) {
         self.rows.push(cells);
     }
 
@@ -68,7 +68,7 @@ impl Table {
         self.rows.is_empty()
     }
 
-    pub fn written(&self, colours: bool) -> String {
+    pub fn render(&self, colours: bool) -> String {
         let mut table = comfy_table::Table::new();
         table
             .load_style(presets::NOTHING)
@@ -102,14 +102,14 @@ fn styled(cell: &Cell) -> comfy_table::Cell {
         printable(&cell.text)
     };
     let styled = comfy_table::Cell::new(text);
-    let styled = match cell.tone {
-        Tone::Plain => styled,
-        Tone::Good => styled.fg(Color::Green),
-        Tone::Warning => styled.fg(Color::Yellow),
-        Tone::Bad => styled.fg(Color::Red),
-        Tone::Faint => styled.add_attribute(Attribute::Dim),
+    let styled = match cell.style {
+        CellStyle::Plain => styled,
+        CellStyle::Good => styled.fg(Color::Green),
+        CellStyle::Warning => styled.fg(Color::Yellow),
+        CellStyle::Bad => styled.fg(Color::Red),
+        CellStyle::Faint => styled.add_attribute(Attribute::Dim),
     };
-    if cell.is_right {
+    if cell.is_right_aligned {
         styled.set_alignment(comfy_table::CellAlignment::Right)
     } else {
         styled

@@ -74,7 +74,7 @@ fn lost() -> Vm {
         state: vm::State::Unknown.into(),
         reason: "h2 was last heard of 12 s ago".to_owned(),
         host: "h2".to_owned(),
-        last_heard_ms: 12_000,
+        heartbeat_age_ms: 12_000,
         spec: Some(VmSpec {
             vcpus: 16,
             memory_mb: 1000,
@@ -228,7 +228,7 @@ fn hosts_in_a_table() {
         name: "h2".to_owned(),
         state: host::State::Silent.into(),
         mode: host::Mode::Draining.into(),
-        last_heard_ms: 8_000,
+        heartbeat_age_ms: 8_000,
         ..Host::default()
     };
     let expected = "
@@ -262,7 +262,7 @@ fn a_cluster_of_two() -> ClusterStatus {
         leader: "h1".to_owned(),
         term: 3,
         members: vec![member(1, "h1", "leader", true), member(2, "h2", "voter", false)],
-        hosts_alive: 1,
+        hosts_online: 1,
         hosts: 2,
         vms: 4,
         vms_running: 3,
@@ -291,7 +291,7 @@ fn a_cluster_of_two() -> ClusterStatus {
         }],
         losses: vec![HostLoss {
             host: "h1".to_owned(),
-            homeless: vec!["web".to_owned(), "mail".to_owned()],
+            unplaceable: vec!["web".to_owned(), "mail".to_owned()],
         }],
     }
 }
@@ -352,7 +352,7 @@ fn the_status_begins_with_whether_a_host_may_die() {
 fn without_a_quorum_nothing_is_counted_as_dead() {
     let cut_off = ClusterStatus {
         has_quorum: false,
-        hosts_alive: 0,
+        hosts_online: 0,
         vms: 0,
         vms_running: 0,
         ..a_cluster_of_two()
@@ -530,14 +530,14 @@ fn json_and_yaml_of_a_list() {
         name: "h1".to_owned(),
         ..ClusterMember::default()
     };
-    let list = [node_of(&member)];
+    let list = [to_node(&member)];
     check(
-        &written(Form::Json, &list),
+        &serialize(Form::Json, &list),
         "[\n  {\n    \"id\": 1,\n    \"name\": \"h1\",\n    \"address\": \"\",\n    \"role\": \"\",\n    \
          \"is_reachable\": false,\n    \"is_witness\": false\n  }\n]",
     );
     check(
-        &written(Form::Yaml, &list),
+        &serialize(Form::Yaml, &list),
         "- id: 1\n  name: h1\n  address: ''\n  role: ''\n  is_reachable: false\n  is_witness: false",
     );
 }

@@ -2,14 +2,14 @@
 
 use plasmavmc_proto::api::agent::{Period, Report, Telemetry};
 
-use super::detail::Detail;
-use super::images::show_bytes;
+use super::detail::DetailView;
+use super::images::format_bytes;
 use super::table::{Cell, Table};
-use super::{age, milliseconds};
+use super::{age, format_duration_ms};
 
 /// Reports come every 10 s. An older one is shown with its age.
-const CURRENT_MS: u64 = 60_000;
-const SPANS: [(&str, u64); 4] = [
+const STALE_AFTER_MS: u64 = 60_000;
+const TIME_WINDOWS: [(&str, u64); 4] = [
     ("10 minutes", 600),
     ("hour", 3600),
     ("day", 24 * 3600),
@@ -21,28 +21,31 @@ pub fn usage_lines(telemetry: &Telemetry) -> Vec<String> {
     let Some(report) = &telemetry.latest else {
         return Vec::new();
     };
-    let mut lines = vec![processors(report)];
-    if telemetry.age_ms >= CURRENT_MS {
+    let mut lines = vec![cpu_line(report)];
+    if telemetry.age_ms >= STALE_AFTER_MS {
         lines.insert(
             0,
-            format!("no report for {}, last known values:", milliseconds(telemetry.age_ms)),
+            format!(
+                "no report for {}, last known values:",
+                format_duration_ms(telemetry.age_ms)
+            ),
         );
     }
-    let mut room = |what: &str, used_kb: u64, size_kb: u64| {
+    let mut add_usage = |what: &str, used_kb: u64, size_kb: u64| {
         if size_kb > 0 {
-            lines.push(format!("{what} {} of {}", show_kb(used_kb), show_kb(size_kb)));
+            lines.push(format!("{what} {} of {}", format_kb(used_kb), format_kb(size_kb)));
         }
     };
-    room("memory", report.memory_used_kb, report.memory_kb);
-    room("swap", report.swap_used_kb, report.swap_kb);
+    add_usage("memory", report.memory_used_kb, report.memory_kb);
+    add_usage("swap", report.swap_used_kb, report.swap_kb);
     for disk in &report.file_systems {
-        room(&disk.path, disk.used_kb, disk.size_kb);
+        add_usage(&disk.path, disk.used_kb, disk.size_kb);
     }
     lines.extend(report.failed_units.iter().map(|unit| format!("{unit} has failed")));
     lines
 }
 
-fn processors(report: &Report) -> String {
+fn cpu_line(report: &Report) -> String {
     let (cpu, load) = (percent(report.cpu_permille.into()), report.load_percent);
     let up = age(report.uptime_s.saturating_mul(1000).saturating_add(1), 1);
     let processes = report.processes;
@@ -54,11 +57,11 @@ fn processors(report: &Report) -> String {
 }
 
 pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     detail.lines("guest", usage_lines(telemetry));
     let mut table = Table::new(&["LAST", "CPU", "MEMORY", "FULLEST DISK", "RECEIVED/S", "SENT/S"]);
     let mut is_empty = true;
-    for (name, span_s) in SPANS {
+    for (name, span_s) in TIME_WINDOWS {
         let periods = telemetry.history.iter().filter(|period| period.age_s < span_s);
         let periods: Vec<&Period> = periods.collect();
         let seconds: u64 = periods.iter().map(|period| u64::from(period.seconds)).sum();
@@ -70,18 +73,18 @@ pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
             let weighted = periods.iter().map(|period| value(period) * u64::from(period.seconds));
             weighted.sum::<u64>() / seconds
         };
-        table.row(vec![
+        table.add_row(vec![
             name.into(),
             Cell::number(percent(average(|period| period.cpu_permille.into()))),
             Cell::number(percent(average(|period| period.memory_permille.into()))),
             Cell::number(percent(average(|period| period.disk_permille.into()))),
-            Cell::number(show_rate(average(|period| period.received_bytes_per_s))),
-            Cell::number(show_rate(average(|period| period.sent_bytes_per_s))),
+            Cell::number(format_rate(average(|period| period.received_bytes_per_s))),
+            Cell::number(format_rate(average(|period| period.sent_bytes_per_s))),
         ]);
     }
     match is_empty {
-        true => detail.written(),
-        false => format!("{}\n\n{}", detail.written(), table.written(colours)),
+        true => detail.render(),
+        false => format!("{}\n\n{}", detail.render(), table.render(colours)),
     }
 }
 
@@ -89,11 +92,11 @@ fn percent(permille: u64) -> String {
     format!("{}%", permille.div_ceil(10))
 }
 
-fn show_kb(kb: u64) -> String {
-    show_bytes(kb.saturating_mul(1024))
+fn format_kb(kb: u64) -> String {
+    format_bytes(kb.saturating_mul(1024))
 }
 
-fn show_rate(bytes: u64) -> String {
+fn format_rate(bytes: u64) -> String {
     match bytes {
         0..10_240 => format!("{bytes}B"),
         10_240..10_485_760 => format!("{}K", bytes >> 10),

@@ -3,16 +3,16 @@
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CloudInit, ExplainVmResponse, HostVerdict, Vm, VmSpec};
 
-use super::detail::{Detail, on_one_line};
+use super::detail::{DetailView, format_inline};
 use super::operations::operations_table;
-use super::table::{Cell, Table, Tone, printable};
+use super::table::{Cell, CellStyle, Table, printable};
 use super::usage::usage_lines;
-use super::{age, clock_time, milliseconds};
-use crate::fields::{Node, node_of, without_defaults};
-use crate::parse::show_size_mb;
+use super::{age, format_duration_ms, format_timestamp};
+use crate::fields::{Node, to_node, without_defaults};
+use crate::parse::format_size_mb;
 
 /// The state as a word.
-pub fn state_word(state: State) -> &'static str {
+pub fn state_name(state: State) -> &'static str {
     match state {
         State::Unspecified => "unspecified",
         State::Pending => "pending",
@@ -30,23 +30,23 @@ pub fn state_word(state: State) -> &'static str {
 
 /// The state, with its age if there is no current report.
 fn state_text(vm: &Vm) -> String {
-    let word = state_word(vm.state());
+    let word = state_name(vm.state());
     if vm.deleting {
         format!("{word} (deleting)")
-    } else if vm.state() == State::Unknown && vm.last_heard_ms > 0 {
-        format!("{word} ({} ago)", milliseconds(vm.last_heard_ms))
+    } else if vm.state() == State::Unknown && vm.heartbeat_age_ms > 0 {
+        format!("{word} ({} ago)", format_duration_ms(vm.heartbeat_age_ms))
     } else {
         word.to_owned()
     }
 }
 
-fn tone(state: State) -> Tone {
+fn state_style(state: State) -> CellStyle {
     match state {
-        State::Running => Tone::Good,
-        State::Failed => Tone::Bad,
-        State::Unknown | State::Frozen | State::Pending => Tone::Warning,
-        State::Stopped => Tone::Faint,
-        _ => Tone::Plain,
+        State::Running => CellStyle::Good,
+        State::Failed => CellStyle::Bad,
+        State::Unknown | State::Frozen | State::Pending => CellStyle::Warning,
+        State::Stopped => CellStyle::Faint,
+        _ => CellStyle::Plain,
     }
 }
 
@@ -68,11 +68,11 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
         let mut row = vec![
             Cell::number(vm.vmid),
             vm.name.clone().into(),
-            Cell::toned(state_text(vm) + pending, tone(vm.state())),
+            Cell::styled(state_text(vm) + pending, state_style(vm.state())),
             vm.host.clone().into(),
-            short_addresses(vm).join(",").into(),
+            ipv4_addresses(vm).join(",").into(),
             Cell::number(spec.vcpus),
-            Cell::number(show_size_mb(spec.memory_mb)),
+            Cell::number(format_size_mb(spec.memory_mb)),
             vm.agent.replace('_', " ").into(),
             age(now_ms, vm.created_at_ms).into(),
         ];
@@ -81,13 +81,13 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
             let labels = labels.collect::<Vec<_>>().join(",");
             row.extend([vm.id.clone().into(), labels.into(), vm.reason.clone().into()]);
         }
-        table.row(row);
+        table.add_row(row);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 /// The addresses of the VM in private networks. Others come from outside the cluster.
-pub fn addresses(vm: &Vm) -> impl Iterator<Item = &str> {
+pub fn private_addresses(vm: &Vm) -> impl Iterator<Item = &str> {
     let nics = vm.spec.iter().flat_map(|spec| &spec.nics);
     nics.map(|nic| nic.address.as_str())
         .filter(|address| !address.is_empty())
@@ -95,7 +95,7 @@ pub fn addresses(vm: &Vm) -> impl Iterator<Item = &str> {
 
 /// The addresses in private networks, and the others that the guest agent reports.
 fn all_addresses(vm: &Vm) -> Vec<&str> {
-    let mut all: Vec<&str> = addresses(vm).collect();
+    let mut all: Vec<&str> = private_addresses(vm).collect();
     for address in &vm.guest_addresses {
         if !all.contains(&address.as_str()) {
             all.push(address);
@@ -105,7 +105,7 @@ fn all_addresses(vm: &Vm) -> Vec<&str> {
 }
 
 /// Those of IPv4: the others are too long for a table.
-fn short_addresses(vm: &Vm) -> Vec<&str> {
+fn ipv4_addresses(vm: &Vm) -> Vec<&str> {
     let mut short = all_addresses(vm);
     short.retain(|address| !address.contains(':'));
     short
@@ -113,7 +113,7 @@ fn short_addresses(vm: &Vm) -> Vec<&str> {
 
 /// One VM with everything that the user chose.
 pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
-    let mut detail = Detail::new();
+    let mut detail = DetailView::new();
     detail
         .line("name", &vm.name)
         .line("vmid", vm.vmid.to_string())
@@ -150,7 +150,7 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
             "created",
             format!(
                 "{} ({} ago)",
-                clock_time(vm.created_at_ms),
+                format_timestamp(vm.created_at_ms),
                 age(now_ms, vm.created_at_ms)
             ),
         );
@@ -158,16 +158,16 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
     if let Some(spec) = &vm.spec {
         spec_lines(&mut detail, spec);
     }
-    detail.written()
+    detail.render()
 }
 
 /// Whether VMs that depend on this one may start, if it says when.
 fn ready_text(vm: &Vm, now_ms: u64) -> String {
-    let says_when = vm.spec.iter().any(|spec| spec.ready_when.is_some());
+    let has_ready_check = vm.spec.iter().any(|spec| spec.ready_when.is_some());
     match vm.ready_since_ms {
-        0 if says_when && vm.state() == State::Running => "not yet".to_owned(),
+        0 if has_ready_check && vm.state() == State::Running => "not yet".to_owned(),
         0 => String::new(),
-        since_ms => format!("since {} ({} ago)", clock_time(since_ms), age(now_ms, since_ms)),
+        since_ms => format!("since {} ({} ago)", format_timestamp(since_ms), age(now_ms, since_ms)),
     }
 }
 
@@ -179,12 +179,12 @@ fn qemu_text(vm: &Vm) -> String {
     }
 }
 
-fn spec_lines(detail: &mut Detail, spec: &VmSpec) {
+fn spec_lines(detail: &mut DetailView, spec: &VmSpec) {
     detail
         .line("vcpus", spec.vcpus.to_string())
-        .line("memory", show_size_mb(spec.memory_mb))
+        .line("memory", format_size_mb(spec.memory_mb))
         .lines("cloud-init", spec.cloud_init.as_ref().map(cloud_init_text));
-    let Node::Mapping(fields) = without_defaults(&node_of(spec)) else {
+    let Node::Mapping(fields) = without_defaults(&to_node(spec)) else {
         return;
     };
     for (name, value) in &fields {
@@ -196,8 +196,8 @@ fn spec_lines(detail: &mut Detail, spec: &VmSpec) {
             name => name,
         };
         match value {
-            Node::Sequence(items) => detail.lines(label, items.iter().map(on_one_line)),
-            value => detail.line(label, on_one_line(value)),
+            Node::Sequence(items) => detail.lines(label, items.iter().map(format_inline)),
+            value => detail.line(label, format_inline(value)),
         };
     }
 }
@@ -267,21 +267,21 @@ fn verdicts_table(verdicts: &[HostVerdict], colours: bool) -> String {
     let mut table = Table::new(&["HOST", "FITS", "SCORE", "REASON"]);
     for verdict in verdicts {
         let fits = if verdict.fits {
-            Cell::toned("yes", Tone::Good)
+            Cell::styled("yes", CellStyle::Good)
         } else {
-            Cell::toned("no", Tone::Bad)
+            Cell::styled("no", CellStyle::Bad)
         };
         let score = if verdict.fits {
             verdict.score.to_string()
         } else {
             String::new()
         };
-        table.row(vec![
+        table.add_row(vec![
             verdict.host.clone().into(),
             fits,
             Cell::number(score),
             verdict.reasons.join("; ").into(),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }

@@ -3,9 +3,9 @@
 use plasmavmc_proto::api::PoolVolume;
 
 use super::age;
-use super::images::show_bytes;
-use super::table::{Cell, Table, Tone};
-use crate::parse::show_size_mb;
+use super::images::format_bytes;
+use super::table::{Cell, CellStyle, Table};
+use crate::parse::format_size_mb;
 
 pub fn volumes_table(volumes: &[PoolVolume], colours: bool, now_ms: u64) -> String {
     if volumes.is_empty() {
@@ -15,18 +15,18 @@ pub fn volumes_table(volumes: &[PoolVolume], colours: bool, now_ms: u64) -> Stri
     for volume in volumes {
         let size = match volume.size_mb {
             0 => "-".to_owned(),
-            mb => show_size_mb(mb),
+            mb => format_size_mb(mb),
         };
-        table.row(vec![
+        table.add_row(vec![
             volume.pool.clone().into(),
             name(volume).into(),
             volume.hosts.join(",").into(),
             Cell::number(size),
-            Cell::number(show_bytes(volume.used_bytes)),
+            Cell::number(format_bytes(volume.used_bytes)),
             owner(volume, now_ms),
         ]);
     }
-    table.written(colours)
+    table.render(colours)
 }
 
 /// Only a volume that can be deleted needs its exact name, which contains an id.
@@ -40,12 +40,12 @@ fn name(volume: &PoolVolume) -> &str {
 fn owner(volume: &PoolVolume, now_ms: u64) -> Cell {
     let PoolVolume { vm, disk, .. } = volume;
     match (vm.as_str(), disk.as_str()) {
-        ("", _) => Cell::toned("unknown", Tone::Warning),
+        ("", _) => Cell::styled("unknown", CellStyle::Warning),
         (vm, "") if volume.kept_at_ms > 0 => {
             let ago = age(now_ms, volume.kept_at_ms);
-            Cell::toned(format!("kept from {vm}, deleted {ago} ago"), Tone::Warning)
+            Cell::styled(format!("kept from {vm}, deleted {ago} ago"), CellStyle::Warning)
         }
-        (vm, "") => Cell::toned(format!("removed from {vm}"), Tone::Warning),
+        (vm, "") => Cell::styled(format!("removed from {vm}"), CellStyle::Warning),
         (vm, disk) => format!("{vm} ({disk})").into(),
     }
 }

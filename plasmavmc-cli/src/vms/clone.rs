@@ -2,8 +2,8 @@
 
 use plasmavmc_proto::api::{CloneVmRequest, Vm};
 
-use super::create::shown;
-use super::look::current;
+use super::create::print_created;
+use super::inspect::fetch_vm;
 use crate::args::CloneArgs;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -11,7 +11,7 @@ use crate::progress;
 use crate::show::vm_line;
 
 pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
-    let doing = format!("clone vm {}", args.vm);
+    let action = format!("clone vm {}", args.vm);
     let request = CloneVmRequest {
         id: args.vm,
         name: args.name,
@@ -20,23 +20,23 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    let operation = context.client.ask(&doing, request).await?;
+    let operation = context.client.call(&action, request).await?;
     if args.wait.no_wait {
         return progress::detach(context, &operation);
     }
     let mut vms = Vec::new();
-    for item in progress::to_end(context, operation)
+    for item in progress::wait_for(context, operation)
         .await?
         .items
         .iter()
         .filter(|item| item.action == "create")
     {
-        vms.push(current(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
+        vms.push(fetch_vm(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
     }
     let screen = &context.screen;
     let line = |vm: &Vm| if screen.quiet { vm.id.clone() } else { vm_line(vm) };
     match vms.as_slice() {
-        [vm] => shown(context, vm),
-        vms => screen.list(vms, || vms.iter().map(line).collect::<Vec<_>>().join("\n")),
+        [vm] => print_created(context, vm),
+        vms => screen.print_list(vms, || vms.iter().map(line).collect::<Vec<_>>().join("\n")),
     }
 }

@@ -6,13 +6,13 @@ use crate::failure::Failure;
 
 /// Succeeds if the answer is yes, or if there is no terminal.
 pub fn confirm(question: &str) -> Result<(), Failure> {
-    if !is_asked() {
+    if !is_interactive() {
         return Ok(());
     }
     let mut answer = String::new();
-    let asked =
+    let result =
         write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| std::io::stdin().lock().read_line(&mut answer));
-    asked.map_err(|error| Failure::io("prompt for confirmation (use --yes to skip)", error))?;
+    result.map_err(|error| Failure::io("prompt for confirmation (use --yes to skip)", error))?;
     if is_yes(&answer) {
         Ok(())
     } else {
@@ -20,7 +20,7 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
     }
 }
 
-pub fn is_asked() -> bool {
+pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 

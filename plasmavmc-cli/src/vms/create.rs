@@ -9,21 +9,21 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_types::{AllowedPorts, VmDefaults};
 
-use super::file::read_over;
-use super::look::current;
-use super::milestone::reach;
-use super::ssh::quoted;
-use super::{exposed, guest};
+use super::file::merge_file;
+use super::inspect::fetch_vm;
+use super::milestone::wait_for_milestone;
+use super::ssh::shell_quote;
+use super::{exposed_ports, guest};
 use crate::args::{BoardArgs, CreateArgs, Form, GuestArgs, Milestone, PolicyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::parse::{DiskArg, as_typed};
-use crate::show::{addresses, vm_line};
+use crate::parse::{DiskArg, with_flag_names};
+use crate::show::{private_addresses, vm_line};
 use crate::{operations, progress, show};
 
-const SSH: u16 = 22;
+const SSH_PORT: u16 = 22;
 /// The flags for the disk `root`, as the server's refusals name them for a `--disk`.
-const OF_ROOT: [(&str, &str); 3] = [
+const ROOT_DISK_FLAGS: [(&str, &str); 3] = [
     ("size= of root", "--size"),
     ("pool= of root", "--pool"),
     ("image= of root", "--image"),
@@ -32,10 +32,10 @@ const OF_ROOT: [(&str, &str); 3] = [
 pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let (no_wait, until) = (args.wait.no_wait, args.until.until);
     // Authors of files and programs know the fields by their names in the specification.
-    let is_typed = args.file.is_none() && context.screen.form == Form::Table;
+    let uses_flags = args.file.is_none() && context.screen.format == Form::Table;
     let has_root = args.image.is_some() || !args.isos.is_empty();
     let mut files = args.guest.ssh_keys.iter().map(Path::new);
-    let private_key = files.find_map(guest::private_key_beside);
+    let private_key = files.find_map(guest::private_key_path);
     let defaults = if has_root {
         defaults(context).await?
     } else {
@@ -44,35 +44,38 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let mut request = CreateVmRequest {
         request_id: context.request_id(),
         wait: false,
-        ..request(args, &defaults)?
+        ..build_request(args, &defaults)?
     };
     if let Some(cloud_init) = &mut request.cloud_init {
         guest::choose_keys(context, cloud_init).await?;
     }
     let (disks, drives, ports) = (request.disks.clone(), request.cdroms.len(), request.exposed_ports.len());
     let words = |text: &str| {
-        let typed = (0..drives).fold(as_typed(text, &disks), |text, drive| {
+        let typed = (0..drives).fold(with_flag_names(text, &disks), |text, drive| {
             text.replace(&format!("cdroms[{drive}].iso"), "--iso")
         });
         let typed = (0..ports).fold(typed, |text, port| {
             text.replace(&format!("exposed_ports[{port}].port"), "--expose")
         });
         let typed = typed.replace("exposed_ports", "--expose");
-        let of_root = OF_ROOT.iter().filter(|_| has_root);
+        let of_root = ROOT_DISK_FLAGS.iter().filter(|_| has_root);
         of_root.fold(typed, |text, (disk, flag)| text.replace(disk, flag))
     };
-    let made = made(context, request, (no_wait, until), private_key).await;
-    made.map_err(|failure| match is_typed {
+    let made = create_and_wait(context, request, (no_wait, until), private_key).await;
+    made.map_err(|failure| match uses_flags {
         true => failure.reworded(words),
         false => failure,
     })
 }
 
 async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
-    let answer = context.client.ask("get the VM defaults", GetVmDefaultsRequest {}).await;
+    let answer = context
+        .client
+        .call("get the VM defaults", GetVmDefaultsRequest {})
+        .await;
     let answer = match answer {
         // A server that has not been upgraded yet.
-        Err(Failure::Answered { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
+        Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
             return Ok(VmDefaults::default());
         }
         answer => answer?,
@@ -85,56 +88,56 @@ async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
     })
 }
 
-async fn made(
+async fn create_and_wait(
     context: &Context,
     request: CreateVmRequest,
     (no_wait, until): (bool, Option<Milestone>),
     private_key: Option<PathBuf>,
 ) -> Result<(), Failure> {
-    let (is_to_run, asked_copies) = (!request.powered_off, request.copies);
+    let (should_start, requested_replicas) = (!request.powered_off, request.replicas);
     let mut vm = context
         .client
-        .ask(&format!("create vm {}", request.name), request)
+        .call(&format!("create vm {}", request.name), request)
         .await?;
     // The cluster pulls its image first.
     if vm.spec.is_none()
         && !no_wait
-        && let Some(operation) = operation_of(context, &vm).await?
+        && let Some(operation) = find_start_operation(context, &vm).await?
     {
-        progress::to_end(context, operation).await?;
-        vm = current(context, &format!("get vm {}", vm.name), &vm.id).await?;
+        progress::wait_for(context, operation).await?;
+        vm = fetch_vm(context, &format!("get vm {}", vm.name), &vm.id).await?;
     }
-    if asked_copies == 0 {
-        note_chosen_copies(context, &vm);
+    if requested_replicas == 0 {
+        print_replication_hint(context, &vm);
     }
-    let without_ssh = vm.spec.as_ref().and_then(without_ssh);
+    let without_ssh = vm.spec.as_ref().and_then(ssh_blocked_hint);
     if let Some(note) = &without_ssh {
-        context.screen.note(note);
+        context.screen.print_note(note);
     }
-    if no_wait && is_to_run && uuid::Uuid::try_parse(&vm.operation).is_ok() {
+    if no_wait && should_start && uuid::Uuid::try_parse(&vm.operation).is_ok() {
         let operation = &vm.operation;
         let note = format!(
             "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with \
                  'plasmavmc op cancel'"
         );
-        context.screen.note(&note);
+        context.screen.print_note(&note);
     }
-    if !is_to_run || no_wait {
-        return shown(context, &vm);
+    if !should_start || no_wait {
+        return print_created(context, &vm);
     }
-    let Some(operation) = operation_of(context, &vm).await? else {
-        return shown(context, &vm);
+    let Some(operation) = find_start_operation(context, &vm).await? else {
+        return print_created(context, &vm);
     };
-    progress::to_end(context, operation).await?;
+    progress::wait_for(context, operation).await?;
     let reached = match until {
-        Some(milestone) => reach(context, &vm.name, milestone).await,
+        Some(milestone) => wait_for_milestone(context, &vm.name, milestone).await,
         None => Ok(()),
     };
-    let vm = current(context, &format!("get vm {}", vm.name), &vm.id).await?;
-    shown(context, &vm)?;
+    let vm = fetch_vm(context, &format!("get vm {}", vm.name), &vm.id).await?;
+    print_created(context, &vm)?;
     reached?;
-    exposed::note(context, &vm).await;
-    note_first_copy(context, &vm);
+    exposed_ports::print_endpoints(context, &vm).await;
+    print_sync_hint(context, &vm);
     let is_reachable = |nic: &Nic| !matches!(nic.network, Some(nic::Network::User(_)));
     if let Some(spec) = &vm.spec
         && let Some(cloud_init) = &spec.cloud_init
@@ -143,37 +146,37 @@ async fn made(
     {
         let mut command = format!("plasmavmc vm ssh {}", vm.name);
         // `vm ssh` finds these by itself.
-        let found = guest::own_private_keys(&cloud_init.ssh_keys);
+        let found = guest::local_private_keys(&cloud_init.ssh_keys);
         if let Some(key) = private_key.filter(|_| found.is_empty()) {
-            command.push_str(&format!(" -- -i {}", quoted(&key.to_string_lossy())));
+            command.push_str(&format!(" -- -i {}", shell_quote(&key.to_string_lossy())));
         }
-        let when = match addresses(&vm).next().is_some() || !vm.guest_addresses.is_empty() {
+        let when = match private_addresses(&vm).next().is_some() || !vm.guest_addresses.is_empty() {
             true => "log in",
             false => "log in once 'plasmavmc vm list' shows its address",
         };
-        context.screen.note(&format!("{when}: {command}"));
+        context.screen.print_note(&format!("{when}: {command}"));
     }
     Ok(())
 }
 
-fn note_chosen_copies(context: &Context, vm: &Vm) {
-    if vm.spec.as_ref().is_some_and(|spec| spec.copies > 1) {
+fn print_replication_hint(context: &Context, vm: &Vm) {
+    if vm.spec.as_ref().is_some_and(|spec| spec.replicas > 1) {
         let name = &vm.name;
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "the disks are replicated on two hosts, so the VM survives a host failure; 'plasmavmc \
-             vm update {name} --copies 1' saves space and makes writes faster"
+             vm update {name} --replicas 1' saves space and makes writes faster"
         ));
     }
 }
 
-fn note_first_copy(context: &Context, vm: &Vm) {
+fn print_sync_hint(context: &Context, vm: &Vm) {
     if vm
         .replication
         .as_ref()
         .is_some_and(|replication| replication.in_sync.len() < 2)
     {
         let name = &vm.name;
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM \
              is protected"
         ));
@@ -181,28 +184,30 @@ fn note_first_copy(context: &Context, vm: &Vm) {
 }
 
 /// What to do for `vm ssh` if the VM does not accept its connections.
-fn without_ssh(spec: &VmSpec) -> Option<String> {
+fn ssh_blocked_hint(spec: &VmSpec) -> Option<String> {
     let allowed = AllowedPorts::new(&spec.allowed_ports).ok()?;
     let is_exposed = spec
         .exposed_ports
         .iter()
-        .any(|exposed| exposed.guest_port == u32::from(SSH));
+        .any(|exposed| exposed.guest_port == u32::from(SSH_PORT));
     let name = &spec.name;
-    (!allowed.contains(SSH) && !is_exposed).then(|| {
-        let more = allowed.with(NonZeroU16::new(SSH));
+    (!allowed.contains(SSH_PORT) && !is_exposed).then(|| {
+        let more = allowed.union(NonZeroU16::new(SSH_PORT));
         format!("'vm ssh' needs port 22, which is not allowed: 'plasmavmc vm update {name} --allow {more}' allows it")
     })
 }
 
-pub(super) fn shown(context: &Context, vm: &Vm) -> Result<(), Failure> {
-    if context.screen.quiet && context.screen.form == Form::Table {
+pub(super) fn print_created(context: &Context, vm: &Vm) -> Result<(), Failure> {
+    if context.screen.quiet && context.screen.format == Form::Table {
         return show::print(&vm.id);
     }
-    context.screen.one(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
+    context
+        .screen
+        .print_one(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
 }
 
 /// The operation that starts the VM: the one that the VM names, otherwise the VM's newest one.
-pub(super) async fn operation_of(
+pub(super) async fn find_start_operation(
     context: &Context,
     vm: &Vm,
 ) -> Result<Option<plasmavmc_proto::api::Operation>, Failure> {
@@ -210,16 +215,19 @@ pub(super) async fn operation_of(
         let request = GetOperationRequest {
             id: vm.operation.clone(),
         };
-        return context.client.ask("get the operation", request).await.map(Some);
+        return context.client.call("get the operation", request).await.map(Some);
     }
-    Ok(operations::all(context, &vm.id, true, 1).await?.into_iter().next())
+    Ok(operations::fetch_all(context, &vm.id, true, 1)
+        .await?
+        .into_iter()
+        .next())
 }
 
 /// Reads the file first; flags override it.
-fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, Failure> {
+fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, Failure> {
     let mut request = CreateVmRequest::default();
     if let Some(file) = &args.file {
-        request = read_over(&request, file)?;
+        request = merge_file(&request, file)?;
     }
     if let Some(name) = args.name {
         request.name = name;
@@ -242,12 +250,12 @@ fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, F
         // Only an image can decide about the size.
         let size_mb = args.size.or((!has_image).then_some(defaults.disk_mb));
         let root = DiskArg::root(args.image.unwrap_or_default(), size_mb, args.pool);
-        request.disks.insert(0, root.named(&request.name, 0, None));
+        request.disks.insert(0, root.into_disk(&request.name, 0, None));
     }
     for disk in args.disks {
         let disk = disk
-            .beside(&request.disks)
-            .named(&request.name, request.disks.len(), None);
+            .inherit_pool(&request.disks)
+            .into_disk(&request.name, request.disks.len(), None);
         request.disks.push(disk);
     }
     for mut nic in args.nics {
@@ -256,15 +264,15 @@ fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, F
         }
         request.nics.push(nic);
     }
-    add_discs(&mut request, args.isos, args.cdroms);
+    add_cdroms(&mut request, args.isos, args.cdroms);
     if has_image || has_iso {
-        set_usual(&mut request, defaults);
+        apply_defaults(&mut request, defaults);
     }
     if has_image || args.guest != GuestArgs::default() {
         let cloud_init = request.cloud_init.get_or_insert_with(CloudInit::default);
-        guest::set_up(cloud_init, args.guest)?;
+        guest::apply_flags(cloud_init, args.guest)?;
     }
-    set_board(&mut request, args.board);
+    set_hardware(&mut request, args.board);
     set_policy(&mut request, args.policy);
     let boots = request.direct_boot.is_some() || !request.disks.is_empty() || !request.cdroms.is_empty();
     let missing = match (request.vcpus, request.memory_mb) {
@@ -280,7 +288,7 @@ fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, F
 }
 
 /// Adds a CD-ROM drive for each image of the cluster, and for each file of the host.
-fn add_discs(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<String>) {
+fn add_cdroms(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<String>) {
     let of_cluster = isos.into_iter().map(|iso| (None, iso));
     let of_host = files.into_iter().map(|file| {
         let location = Some(disk_location::Location::Path(file));
@@ -293,7 +301,7 @@ fn add_discs(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<String
 }
 
 /// Sets what neither the user nor the file has said about a VM with an image or an ISO.
-pub fn set_usual(request: &mut CreateVmRequest, defaults: &VmDefaults) {
+pub fn apply_defaults(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     if request.vcpus == 0 {
         request.vcpus = defaults.vcpus;
     }
@@ -322,7 +330,7 @@ fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
     }
 }
 
-pub(super) fn set_board(request: &mut CreateVmRequest, args: BoardArgs) {
+pub(super) fn set_hardware(request: &mut CreateVmRequest, args: BoardArgs) {
     if let Some(kernel) = args.kernel {
         let boot = request.direct_boot.get_or_insert_with(DirectBoot::default);
         boot.kernel = kernel;
@@ -348,7 +356,7 @@ pub(super) fn set_board(request: &mut CreateVmRequest, args: BoardArgs) {
 pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
     set(&mut request.agent, args.agent.map(i32::from));
     set(&mut request.ha, args.ha.map(i32::from));
-    set(&mut request.copies, args.copies);
+    set(&mut request.replicas, args.replicas);
     request.priority = args.priority.or(request.priority);
     request.restart = args.restart.or(request.restart);
     replace(&mut request.depends_on, args.depends_on);
@@ -359,7 +367,7 @@ pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
     );
     set(&mut request.ready_when, args.ready_when.map(Some));
     request.start_paused |= args.start_paused;
-    request.protected |= args.protected;
+    request.deletion_protection |= args.deletion_protection;
     set(&mut request.notes, args.notes);
     let given = Affinity {
         hosts: args.hosts,
@@ -393,7 +401,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command, Global, VmCommand};
     use crate::fake::{Fake, one};
-    use crate::show::Screen;
+    use crate::show::Printer;
 
     fn parsed(line: &str) -> Result<(Global, CreateArgs), String> {
         let words = format!("plasmavmc vm create {line}");
@@ -406,7 +414,7 @@ mod tests {
 
     fn made(line: &str) -> Result<CreateVmRequest, String> {
         let (_, args) = parsed(line)?;
-        request(args, &VmDefaults::default()).map_err(|failure| failure.to_string())
+        build_request(args, &VmDefaults::default()).map_err(|failure| failure.to_string())
     }
 
     fn minimal() -> CreateVmRequest {
@@ -522,7 +530,7 @@ mod tests {
                 port: 2022,
                 guest_port: *port,
             });
-            without_ssh(&VmSpec {
+            ssh_blocked_hint(&VmSpec {
                 name: "web".to_owned(),
                 allowed_ports: allowed.to_owned(),
                 exposed_ports: exposed.collect(),
@@ -674,7 +682,7 @@ mod tests {
         ] {
             let line = format!("web --vcpus 1 --memory 1G {flags} -o {form} --server {}", fake.address);
             let (global, args) = parsed(&line).unwrap();
-            let context = Context::new(&global, Screen::of(&global)).unwrap();
+            let context = Context::new(&global, Printer::new(&global)).unwrap();
             let failure = run(&context, args).await.unwrap_err().to_string();
             assert!(failure.ends_with(says), "{failure}");
         }

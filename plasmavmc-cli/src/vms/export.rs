@@ -10,19 +10,19 @@ use std::time::Duration;
 use plasmavmc_proto::api::{Disk, DiskBus, DiskData, ExportVmRequest, Firmware, NicModel, Progress, Vm, VmSpec};
 use tokio::time::timeout;
 
-use super::{current, quoted};
+use super::{fetch_vm, shell_quote};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::progress::{StepLine, interruptible};
+use crate::progress::{ProgressLine, interruptible};
 
 /// No disk can have this name.
-const UEFI_VARS: &str = "uefi_vars.raw";
+const UEFI_VARS_FILE: &str = "uefi_vars.raw";
 /// The host first looks at all metadata of the disks.
-const NEXT_WITHIN: Duration = Duration::from_secs(1800);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Failure> {
-    let doing = format!("export vm {vm}");
-    let vm = current(context, &doing, vm).await?;
+    let action = format!("export vm {vm}");
+    let vm = fetch_vm(context, &action, vm).await?;
     let created = DirBuilder::new()
         .mode(0o700)
         .create(directory)
@@ -31,7 +31,7 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
     let written = interruptible(
         context,
         "the partial export is deleted",
-        write(context, &doing, &vm, &directory),
+        write(context, &action, &vm, &directory),
     )
     .await;
     // Half of a disk looks like a whole one.
@@ -39,10 +39,10 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
     if consistency != "off" {
         context
             .screen
-            .note("the VM is running, so the export does not include later writes");
+            .print_note("the VM is running, so the export does not include later writes");
     }
     let (name, shown) = (&vm.name, directory.display());
-    context.screen.value(&directory, || {
+    context.screen.print_value(&directory, || {
         format!(
             "exported {name} to {shown}\n  \
              on Proxmox:    sh proxmox.sh VMID STORAGE\n  \
@@ -52,15 +52,15 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
 }
 
 /// Returns in which state the file systems were.
-async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
+async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
     let mut messages = context
         .client
-        .follow(doing, ExportVmRequest { id: vm.id.clone() })
+        .open_stream(action, ExportVmRequest { id: vm.id.clone() })
         .await?;
-    let mut next = async || match timeout(NEXT_WITHIN, messages.message()).await.unwrap_or(Ok(None)) {
+    let mut next = async || match timeout(MESSAGE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None)) {
         Ok(Some(message)) => Ok(message),
-        Ok(None) => Err(Failure::io(doing, io::ErrorKind::UnexpectedEof.into())),
-        Err(status) => Err(Failure::refused(doing, &status)),
+        Ok(None) => Err(Failure::io(action, io::ErrorKind::UnexpectedEof.into())),
+        Err(status) => Err(Failure::refused(action, &status)),
     };
     let failed = |error| Failure::io(format!("write to {}", directory.display()), error);
     let (first, mut files) = (next().await?, BTreeMap::new());
@@ -68,15 +68,15 @@ async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Res
     for left in spec.disks.extract_if(.., |disk| !first.sizes.contains_key(&disk.name)) {
         context
             .screen
-            .note(&format!("skipping disk {}: not owned by the VM", left.name));
+            .print_note(&format!("skipping disk {}: not owned by the VM", left.name));
     }
     for disk in &spec.disks {
         let file = File::create_new(directory.join(format!("{}.raw", disk.name))).map_err(failed)?;
         file.set_len(first.sizes[&disk.name]).map_err(failed)?;
         files.insert(disk.name.clone(), file);
     }
-    let mut line = StepLine::new(&context.screen);
-    line.say(format!("reading the disks of {}", vm.name));
+    let mut line = ProgressLine::new(&context.screen);
+    line.set_message(format!("reading the disks of {}", vm.name));
     let mut progress = Progress {
         done_bytes: 0,
         total_bytes: first.data_bytes,
@@ -88,7 +88,7 @@ async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Res
         {
             file.write_all_at(data, *offset).map_err(failed)?;
             progress.done_bytes += data.len() as u64;
-            line.advance(progress);
+            line.set_progress(progress);
         }
         if message.is_complete {
             break;
@@ -97,11 +97,11 @@ async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Res
     files.values().try_for_each(File::sync_all).map_err(failed)?;
     let has_vars = !first.uefi_vars.is_empty();
     let texts = [
-        ("proxmox.sh", proxmox(&vm.id, &spec, has_vars)),
-        ("libvirt.xml", libvirt(&vm.id, &spec, directory, has_vars)),
+        ("proxmox.sh", proxmox_script(&vm.id, &spec, has_vars)),
+        ("libvirt.xml", libvirt_xml(&vm.id, &spec, directory, has_vars)),
     ];
     let small = texts.map(|(name, text)| (name, text.into_bytes())).into_iter();
-    let mut small = small.chain(has_vars.then_some((UEFI_VARS, first.uefi_vars)));
+    let mut small = small.chain(has_vars.then_some((UEFI_VARS_FILE, first.uefi_vars)));
     small
         .try_for_each(|(name, data)| fs::write(directory.join(name), data))
         .map_err(failed)?;
@@ -120,7 +120,7 @@ fn in_boot_order(spec: &VmSpec) -> Vec<&Disk> {
     disks
 }
 
-fn model_of(nic: &plasmavmc_proto::api::Nic) -> &'static str {
+fn nic_model(nic: &plasmavmc_proto::api::Nic) -> &'static str {
     if nic.model() == NicModel::E1000 {
         "e1000"
     } else {
@@ -128,7 +128,7 @@ fn model_of(nic: &plasmavmc_proto::api::Nic) -> &'static str {
     }
 }
 
-fn machine_of(spec: &VmSpec) -> &'static str {
+fn machine_type(spec: &VmSpec) -> &'static str {
     if spec.machine.is_empty() || spec.machine.contains("q35") {
         "q35"
     } else {
@@ -136,8 +136,8 @@ fn machine_of(spec: &VmSpec) -> &'static str {
     }
 }
 
-fn proxmox(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
-    let (name, machine) = (quoted(&spec.name), machine_of(spec));
+fn proxmox_script(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
+    let (name, machine) = (shell_quote(&spec.name), machine_type(spec));
     let mut options = vec![
         format!("--name {name} --smbios1 uuid={uuid} --machine {machine} --ostype l26 --cpu host"),
         format!(
@@ -147,7 +147,7 @@ fn proxmox(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
     ];
     if spec.firmware() != Firmware::Bios {
         let from = if has_vars {
-            format!("0,import-from=$PWD/{UEFI_VARS}")
+            format!("0,import-from=$PWD/{UEFI_VARS_FILE}")
         } else {
             "1".to_owned()
         };
@@ -168,10 +168,10 @@ fn proxmox(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
         ));
         order.push(key);
     }
-    options.push(format!("--boot {}", quoted(&format!("order={}", order.join(";")))));
+    options.push(format!("--boot {}", shell_quote(&format!("order={}", order.join(";")))));
     let nics = spec.nics.iter().enumerate();
     options.extend(
-        nics.map(|(number, nic)| format!("--net{number} \"{}={},bridge=${{3:-vmbr0}}\"", model_of(nic), nic.mac)),
+        nics.map(|(number, nic)| format!("--net{number} \"{}={},bridge=${{3:-vmbr0}}\"", nic_model(nic), nic.mac)),
     );
     format!(
         "#!/bin/sh\n# Creates this VM on a Proxmox host.\nset -e\n: \"${{2:?usage: sh proxmox.sh VMID STORAGE [BRIDGE]}}\"\n\
@@ -180,7 +180,7 @@ fn proxmox(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
     )
 }
 
-fn libvirt(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> String {
+fn libvirt_xml(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> String {
     let directory = directory
         .to_string_lossy()
         .replace('&', "&amp;")
@@ -203,7 +203,7 @@ fn libvirt(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> Strin
         ));
     }
     devices.extend(spec.nics.iter().map(|nic| {
-        let (mac, model) = (&nic.mac, model_of(nic));
+        let (mac, model) = (&nic.mac, nic_model(nic));
         format!("<interface type='network'><source network='default'/><mac address='{mac}'/><model type='{model}'/></interface>")
     }));
     let firmware = if spec.firmware() == Firmware::Bios {
@@ -212,7 +212,7 @@ fn libvirt(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> Strin
         " firmware='efi'"
     };
     let vars = if has_vars {
-        format!("<nvram>{directory}/{UEFI_VARS}</nvram>")
+        format!("<nvram>{directory}/{UEFI_VARS_FILE}</nvram>")
     } else {
         String::new()
     };
@@ -225,7 +225,7 @@ fn libvirt(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> Strin
         spec.name,
         spec.memory_mb,
         spec.vcpus,
-        machine_of(spec),
+        machine_type(spec),
         devices.join("\n    ")
     )
 }

@@ -4,13 +4,13 @@ use std::io::Read;
 use std::path::Path;
 
 use crate::failure::Failure;
-use crate::fields::{Described, Node, merge};
+use crate::fields::{ApiMessage, Node, merge};
 
 /// Far more than any file needs that is read here.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Merges the content of a file into a message.
-pub fn read_over<M: Described>(message: &M, path: &Path) -> Result<M, Failure> {
+pub fn merge_file<M: ApiMessage>(message: &M, path: &Path) -> Result<M, Failure> {
     let text = read(path)?;
     let wrong = |problem: String| Failure::Usage(format!("{}: {problem}", path.display()));
     let node = parse(&text).map_err(wrong)?;
@@ -70,13 +70,13 @@ mod tests {
     use plasmavmc_proto::api::{CreateVmRequest, Vm, VmSpec};
 
     use super::*;
-    use crate::fields::node_of;
+    use crate::fields::to_node;
 
     fn check(text: &str) -> Result<CreateVmRequest, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.yaml");
         std::fs::write(&path, text).unwrap();
-        read_over(&CreateVmRequest::default(), &path).map_err(|failure| failure.to_string())
+        merge_file(&CreateVmRequest::default(), &path).map_err(|failure| failure.to_string())
     }
 
     #[test]
@@ -110,7 +110,7 @@ mod tests {
             pid: 7,
             ..Vm::default()
         };
-        let made = check(&serde_yaml_ng::to_string(&node_of(&vm)).unwrap()).unwrap();
+        let made = check(&serde_yaml_ng::to_string(&to_node(&vm)).unwrap()).unwrap();
         assert_eq!((made.name.as_str(), made.vcpus, made.memory_mb), ("web", 2, 512));
     }
 
@@ -128,7 +128,7 @@ mod tests {
             let error = check(text).unwrap_err();
             assert!(error.contains("web.yaml: ") && error.contains(says), "{text}: {error}");
         }
-        let missing = read_over(&VmSpec::default(), Path::new("/nowhere/web.yaml"))
+        let missing = merge_file(&VmSpec::default(), Path::new("/nowhere/web.yaml"))
             .unwrap_err()
             .to_string();
         assert!(missing.contains("cannot read /nowhere/web.yaml"), "{missing}");

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 /// Adds what the flags say to what a file says.
-pub fn set_up(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Failure> {
+pub fn apply_flags(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Failure> {
     if let Some(user) = args.user {
         cloud_init.user = user;
     }
@@ -21,10 +21,10 @@ pub fn set_up(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Failure
         cloud_init.password_hash = hash;
     }
     if let Some(file) = args.user_data {
-        cloud_init.user_data = user_data_in(&file)?;
+        cloud_init.user_data = read_user_data(&file)?;
     }
     for given in &args.ssh_keys {
-        cloud_init.ssh_keys.extend(keys_of("--ssh-key", given)?);
+        cloud_init.ssh_keys.extend(keys_from_arg("--ssh-key", given)?);
     }
     Ok(())
 }
@@ -36,28 +36,28 @@ pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Resul
         return Ok(());
     }
     let screen = &context.screen;
-    let asked = context.client.ask("get the SSH keys", SetSshKeysRequest::default());
-    let of_cluster = match asked.await {
+    let call = context.client.call("get the SSH keys", SetSshKeysRequest::default());
+    let cluster_keys = match call.await {
         Ok(answer) => answer.ssh_keys,
         // Servers of earlier versions have none.
-        Err(Failure::Answered { answer, .. }) if answer.code == Code::Unimplemented => Vec::new(),
+        Err(Failure::Rejected { answer, .. }) if answer.code == Code::Unimplemented => Vec::new(),
         Err(failure) => return Err(failure),
     };
-    if !of_cluster.is_empty() {
-        let names: Vec<&str> = of_cluster.iter().map(|key| comment_of(key).unwrap_or(key)).collect();
+    if !cluster_keys.is_empty() {
+        let names: Vec<&str> = cluster_keys.iter().map(|key| key_comment(key).unwrap_or(key)).collect();
         let names = names.join(", ");
-        screen.note(&format!("SSH keys for the guest, from the cluster: {names}"));
+        screen.print_note(&format!("SSH keys for the guest, from the cluster: {names}"));
         return Ok(());
     }
-    let own = own_directory()
-        .map(|directory| own_keys(&directory))
+    let own = ssh_directory()
+        .map(|directory| public_keys(&directory))
         .unwrap_or_default();
     for (file, keys) in &own {
-        screen.note(&format!("SSH key for the guest: {}", file.display()));
+        screen.print_note(&format!("SSH key for the guest: {}", file.display()));
         cloud_init.ssh_keys.extend_from_slice(keys);
     }
     if own.is_empty() && cloud_init.password_hash.is_empty() && cloud_init.user_data.is_empty() {
-        screen.note(
+        screen.print_note(
             "warning: you will not be able to log in: no SSH key found in ~/.ssh. Create one with \
              'ssh-keygen', or specify one with --ssh-key",
         );
@@ -66,7 +66,7 @@ pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Resul
 }
 
 /// Reads user data. cloud-init ignores a #cloud-config that is not YAML, and nobody would be told.
-fn user_data_in(file: &Path) -> Result<String, Failure> {
+fn read_user_data(file: &Path) -> Result<String, Failure> {
     let text = read(file)?;
     if text.starts_with("#cloud-config")
         && let Err(error) = serde_yaml_ng::from_str::<IgnoredAny>(&text)
@@ -80,8 +80,8 @@ fn user_data_in(file: &Path) -> Result<String, Failure> {
 }
 
 /// The private keys in ~/.ssh that a guest accepts, if it accepts these public ones.
-pub fn own_private_keys(accepted: &[String]) -> Vec<PathBuf> {
-    own_directory()
+pub fn local_private_keys(accepted: &[String]) -> Vec<PathBuf> {
+    ssh_directory()
         .map(|directory| private_keys(&directory, accepted))
         .unwrap_or_default()
 }
@@ -90,38 +90,38 @@ fn private_keys(directory: &Path, accepted: &[String]) -> Vec<PathBuf> {
     // What follows the key itself is a comment.
     let is_same = |one: &str, other: &str| one.split(' ').take(2).eq(other.split(' ').take(2));
     let is_accepted = |key: &String| accepted.iter().any(|accepted| is_same(accepted, key));
-    let own = own_keys(directory).into_iter();
+    let own = public_keys(directory).into_iter();
     let fitting = own.filter(|(_, keys)| keys.iter().any(is_accepted));
-    fitting.filter_map(|(file, _)| private_key_beside(&file)).collect()
+    fitting.filter_map(|(file, _)| private_key_path(&file)).collect()
 }
 
 /// The private key that belongs to the file of a public one, if it has the usual name.
-pub fn private_key_beside(public: &Path) -> Option<PathBuf> {
+pub fn private_key_path(public: &Path) -> Option<PathBuf> {
     let private = public.with_extension("");
     (is_public_key(public) && private.is_file()).then_some(private)
 }
 
 /// The comment of a public key, which usually names its owner.
-pub fn comment_of(key: &str) -> Option<&str> {
+pub fn key_comment(key: &str) -> Option<&str> {
     key.splitn(3, ' ').nth(2)
 }
 
 /// The keys that a flag such as `--ssh-key` gives, as text or as a file.
-pub fn keys_of(flag: &str, given: &str) -> Result<Vec<String>, Failure> {
+pub fn keys_from_arg(flag: &str, given: &str) -> Result<Vec<String>, Failure> {
     // A private key is not the name of a file either, and must not appear in a message about a missing one.
     let is_key = given.starts_with("-----BEGIN") || SshKey::new(given.trim()).is_ok();
     match is_key {
-        true => keys_in(given).map_err(|problem| Failure::Usage(format!("{flag}: {problem}"))),
-        false => keys_in_file(Path::new(given)),
+        true => parse_keys(given).map_err(|problem| Failure::Usage(format!("{flag}: {problem}"))),
+        false => read_keys(Path::new(given)),
     }
 }
 
-fn keys_in_file(path: &Path) -> Result<Vec<String>, Failure> {
-    keys_in(&read(path)?).map_err(|problem| Failure::Usage(format!("{}: {problem}", path.display())))
+fn read_keys(path: &Path) -> Result<Vec<String>, Failure> {
+    parse_keys(&read(path)?).map_err(|problem| Failure::Usage(format!("{}: {problem}", path.display())))
 }
 
 /// One key in each line, as in `authorized_keys`.
-fn keys_in(text: &str) -> Result<Vec<String>, String> {
+fn parse_keys(text: &str) -> Result<Vec<String>, String> {
     let lines = text.lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let keys: Result<Vec<String>, _> = lines.map(|line| SshKey::new(line).map(String::from)).collect();
@@ -133,12 +133,12 @@ fn keys_in(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// Where ssh has the keys of the person who types.
-fn own_directory() -> Option<PathBuf> {
+fn ssh_directory() -> Option<PathBuf> {
     std::env::var_os("HOME").map(|home| Path::new(&home).join(".ssh"))
 }
 
 /// The public keys in a directory, by file. Files that are no keys are left out.
-fn own_keys(directory: &Path) -> Vec<(PathBuf, Vec<String>)> {
+fn public_keys(directory: &Path) -> Vec<(PathBuf, Vec<String>)> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> = entries
         .map(|entry| entry.path())
@@ -146,7 +146,7 @@ fn own_keys(directory: &Path) -> Vec<(PathBuf, Vec<String>)> {
         .collect();
     files.sort();
     let with_keys = |file: PathBuf| {
-        let keys = keys_in_file(&file).ok()?;
+        let keys = read_keys(&file).ok()?;
         Some((file, keys))
     };
     files.into_iter().filter_map(with_keys).collect()
@@ -176,9 +176,9 @@ mod tests {
         ] {
             std::fs::write(path(name), text).unwrap();
         }
-        assert_eq!(keys_of("--ssh-key", KEY).unwrap(), [KEY]);
+        assert_eq!(keys_from_arg("--ssh-key", KEY).unwrap(), [KEY]);
         assert_eq!(
-            keys_of("--ssh-key", &path("web.pub")).unwrap(),
+            keys_from_arg("--ssh-key", &path("web.pub")).unwrap(),
             [KEY.to_owned(), format!("{KEY} too")]
         );
         let table = [
@@ -188,7 +188,7 @@ mod tests {
             (path("missing.pub"), "cannot read"),
         ];
         for (given, says) in table {
-            let error = keys_of("--ssh-key", &given).unwrap_err().to_string();
+            let error = keys_from_arg("--ssh-key", &given).unwrap_err().to_string();
             assert!(error.contains(says) && !error.contains("b3BlbnNzaC1r"), "{error}");
         }
     }
@@ -215,7 +215,7 @@ mod tests {
         let file = home.path().join("user-data");
         let check = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            user_data_in(&file).map_err(|failure| failure.to_string())
+            read_user_data(&file).map_err(|failure| failure.to_string())
         };
         for good in [
             "#cloud-config\n",
@@ -244,8 +244,8 @@ mod tests {
         ] {
             std::fs::write(home.path().join(name), text).unwrap();
         }
-        let found = own_keys(home.path()).into_iter().flat_map(|(_, keys)| keys);
+        let found = public_keys(home.path()).into_iter().flat_map(|(_, keys)| keys);
         assert_eq!(found.collect::<Vec<_>>(), [KEY, "ssh-rsa AAAAB3 me"]);
-        assert!(own_keys(&home.path().join("nowhere")).is_empty());
+        assert!(public_keys(&home.path().join("nowhere")).is_empty());
     }
 }

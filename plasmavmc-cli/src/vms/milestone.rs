@@ -6,39 +6,39 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{AgentPolicy, CheckGuestRequest, GuestPart, Vm, guest_part, nic};
 use tokio::time::{sleep, timeout};
 
-use super::look::current;
-use super::proxy::{BOOTS_WITHIN, accepts};
+use super::inspect::fetch_vm;
+use super::proxy::{BOOT_TIMEOUT, wait_for_port};
 use crate::args::Milestone;
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::progress::StepLine;
-use crate::show::{addresses, vm_line};
+use crate::failure::{ExitKind, Failure};
+use crate::progress::ProgressLine;
+use crate::show::{private_addresses, vm_line};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SSH_PORT: u16 = 22;
 /// How long a VM may still be shown as it was before a reboot.
-const OUTDATED_FOR: Duration = Duration::from_secs(5);
-const OUTDATED_LOOK_EVERY: Duration = Duration::from_millis(200);
+const STALE_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const STALE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How far a VM has got, as a sentence.
 #[derive(Debug, PartialEq)]
-enum Seen {
+enum MilestoneStatus {
     Reached(String),
-    NotYet(String),
+    Pending(String),
     /// It makes no sense to wait any longer.
-    Never(Exit, String),
+    Unreachable(ExitKind, String),
 }
 
 /// Waits until the VM has reached the milestone, and says what it has reached.
-pub async fn reach(context: &Context, vm: &str, wanted: Milestone) -> Result<(), Failure> {
-    let limit = context.timeout.unwrap_or(BOOTS_WITHIN);
+pub async fn wait_for_milestone(context: &Context, vm: &str, milestone: Milestone) -> Result<(), Failure> {
+    let limit = context.timeout.unwrap_or(BOOT_TIMEOUT);
     let mut last = "no server responded".to_owned();
     let reached = {
-        let mut line = StepLine::new(&context.screen);
+        let mut line = ProgressLine::new(&context.screen);
         tokio::select! {
-            followed = timeout(limit, follow(context, vm, wanted, &mut line, &mut last)) => followed.ok(),
+            followed = timeout(limit, poll(context, vm, milestone, &mut line, &mut last)) => followed.ok(),
             // The agent may not be installed yet.
-            () = accepts(&context.client, vm, SSH_PORT), if wanted == Milestone::Ip => {
+            () = wait_for_port(&context.client, vm, SSH_PORT), if milestone == Milestone::Ip => {
                 Some(Ok("the guest is responding on its SSH port".to_owned()))
             }
             _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
@@ -46,122 +46,124 @@ pub async fn reach(context: &Context, vm: &str, wanted: Milestone) -> Result<(),
     };
     let reached = reached.unwrap_or_else(|| {
         let limit = humantime::format_duration(limit);
-        Err(Failure::NotReached {
+        Err(Failure::VmNotReady {
             vm: vm.to_owned(),
-            what: format!("{last}; timed out after {limit}"),
-            exit: Exit::TimedOut,
+            message: format!("{last}; timed out after {limit}"),
+            exit: ExitKind::TimedOut,
         })
     });
-    context.screen.note(&reached?);
+    context.screen.print_note(&reached?);
     Ok(())
 }
 
 /// Waits until the cluster shows nothing any more that the guest said before a reboot, which takes a moment.
-pub async fn forget_last_boot(context: &Context, vm: &str) {
+pub async fn wait_for_fresh_status(context: &Context, vm: &str) {
     let forgotten = async {
-        while let Ok(found) = current(context, "get the VM", vm).await
+        while let Ok(found) = fetch_vm(context, "get the VM", vm).await
             && found.agent == "responding"
-            && !answers_now(context, vm).await
+            && !agent_responds(context, vm).await
         {
-            sleep(OUTDATED_LOOK_EVERY).await;
+            sleep(STALE_POLL_INTERVAL).await;
         }
     };
     // Afterwards, what is shown is new in any case.
-    let _ = timeout(OUTDATED_FOR, forgotten).await;
+    let _ = timeout(STALE_STATUS_TIMEOUT, forgotten).await;
 }
 
-async fn answers_now(context: &Context, vm: &str) -> bool {
+async fn agent_responds(context: &Context, vm: &str) -> bool {
     let request = CheckGuestRequest { id: vm.to_owned() };
-    let health = context.client.ask_patiently("query the guest agent", request).await;
+    let health = context.client.call_slow("query the guest agent", request).await;
     let is_answer = |part: &GuestPart| part.name == "agent" && part.state() == guest_part::State::Ok;
     health.is_ok_and(|health| health.parts.iter().any(is_answer))
 }
 
-async fn follow(
+async fn poll(
     context: &Context,
     vm: &str,
-    wanted: Milestone,
-    line: &mut StepLine,
+    milestone: Milestone,
+    line: &mut ProgressLine,
     last: &mut String,
 ) -> Result<String, Failure> {
     loop {
-        match current(context, "get the VM", vm).await {
-            Ok(found) => match seen(&found, wanted) {
-                Seen::Reached(what) => return Ok(what),
-                Seen::NotYet(what) => {
-                    line.say(what.clone());
-                    *last = what;
+        match fetch_vm(context, "get the VM", vm).await {
+            Ok(found) => match milestone_status(&found, milestone) {
+                MilestoneStatus::Reached(message) => return Ok(message),
+                MilestoneStatus::Pending(message) => {
+                    line.set_message(message.clone());
+                    *last = message;
                 }
-                Seen::Never(exit, what) => {
+                MilestoneStatus::Unreachable(exit, message) => {
                     let vm = vm.to_owned();
-                    return Err(Failure::NotReached { vm, what, exit });
+                    return Err(Failure::VmNotReady { vm, message, exit });
                 }
             },
             // The only server of a small cluster may be restarting.
-            Err(Failure::Nobody { .. }) => {}
+            Err(Failure::NoServerAvailable { .. }) => {}
             Err(failure) => return Err(failure),
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn seen(vm: &Vm, wanted: Milestone) -> Seen {
+fn milestone_status(vm: &Vm, milestone: Milestone) -> MilestoneStatus {
     match vm.state() {
         State::Running => {}
-        State::Stopped | State::Failed => return Seen::Never(Exit::Refused, vm_line(vm)),
-        _ => return Seen::NotYet(vm_line(vm)),
+        State::Stopped | State::Failed => return MilestoneStatus::Unreachable(ExitKind::Refused, vm_line(vm)),
+        _ => return MilestoneStatus::Pending(vm_line(vm)),
     }
     let name = &vm.name;
-    match wanted {
-        Milestone::Running => Seen::Reached(format!("{name} is running")),
-        Milestone::Ip => address_of(vm),
+    match milestone {
+        Milestone::Running => MilestoneStatus::Reached(format!("{name} is running")),
+        Milestone::Ip => address_status(vm),
         Milestone::Agent if vm.agent == "responding" => {
-            Seen::Reached(format!("the guest agent of {name} is responding"))
+            MilestoneStatus::Reached(format!("the guest agent of {name} is responding"))
         }
-        Milestone::Agent => without_agent(vm),
-        Milestone::CloudInit => cloud_init_of(vm),
+        Milestone::Agent => no_agent_status(vm),
+        Milestone::CloudInit => cloud_init_status(vm),
     }
 }
 
-fn address_of(vm: &Vm) -> Seen {
+fn address_status(vm: &Vm) -> MilestoneStatus {
     let name = &vm.name;
     if !vm.guest_addresses.is_empty() {
-        return Seen::Reached(format!("{name} has the address {}", vm.guest_addresses.join(", ")));
+        return MilestoneStatus::Reached(format!("{name} has the address {}", vm.guest_addresses.join(", ")));
     }
     let mut nics = vm.spec.iter().flat_map(|spec| &spec.nics);
     if nics.all(|nic| matches!(nic.network, Some(nic::Network::User(_)))) {
         let what = format!("{name} has no externally reachable network card");
-        return Seen::Never(Exit::Refused, what);
+        return MilestoneStatus::Unreachable(ExitKind::Refused, what);
     }
-    match addresses(vm).next() {
-        Some(address) => Seen::NotYet(format!("{name} is running, but is not responding at {address} yet")),
+    match private_addresses(vm).next() {
+        Some(address) => MilestoneStatus::Pending(format!("{name} is running, but is not responding at {address} yet")),
         // Its router gives it an address that only the guest knows.
-        None => without_agent(vm),
+        None => no_agent_status(vm),
     }
 }
 
-fn cloud_init_of(vm: &Vm) -> Seen {
+fn cloud_init_status(vm: &Vm) -> MilestoneStatus {
     let name = &vm.name;
     let is_set_up = vm.spec.as_ref().is_some_and(|spec| spec.cloud_init.is_some());
     match &vm.cloud_init {
-        Some(result) if result.errors.is_empty() => Seen::Reached(format!("cloud-init has set up {name}")),
+        Some(result) if result.errors.is_empty() => MilestoneStatus::Reached(format!("cloud-init has set up {name}")),
         Some(result) => {
             let errors = result.errors.join("; ");
-            Seen::Never(
-                Exit::Failed,
+            MilestoneStatus::Unreachable(
+                ExitKind::Failed,
                 format!("cloud-init has finished in {name}, with errors: {errors}"),
             )
         }
-        None if !is_set_up => Seen::Never(Exit::Refused, format!("{name} has no cloud-init configuration")),
-        None if vm.agent == "responding" => Seen::NotYet(format!(
+        None if !is_set_up => {
+            MilestoneStatus::Unreachable(ExitKind::Refused, format!("{name} has no cloud-init configuration"))
+        }
+        None if vm.agent == "responding" => MilestoneStatus::Pending(format!(
             "the guest agent of {name} is responding, but cloud-init has not finished yet"
         )),
-        None => without_agent(vm),
+        None => no_agent_status(vm),
     }
 }
 
 /// What is wanted is known only from a guest agent, which does not answer.
-fn without_agent(vm: &Vm) -> Seen {
+fn no_agent_status(vm: &Vm) -> MilestoneStatus {
     let name = &vm.name;
     let policy = vm.spec.as_ref().map(|spec| spec.agent());
     match policy {
@@ -170,9 +172,9 @@ fn without_agent(vm: &Vm) -> Seen {
                 "{name} is running, but this check requires a guest agent, and the VM has none \
                  (--agent none)"
             );
-            Seen::Never(Exit::Refused, what)
+            MilestoneStatus::Unreachable(ExitKind::Refused, what)
         }
-        _ => Seen::NotYet(format!("{name} is running, but its guest agent is not responding yet")),
+        _ => MilestoneStatus::Pending(format!("{name} is running, but its guest agent is not responding yet")),
     }
 }
 
@@ -221,14 +223,17 @@ mod tests {
             change(&mut vm);
             vm
         };
-        let check = |vm: &Vm, wanted, expected: &str, words: &str| {
-            let (kind, text) = match seen(vm, wanted) {
-                Seen::Reached(text) => ("reached", text),
-                Seen::NotYet(text) => ("not yet", text),
-                Seen::Never(Exit::Failed, text) => ("failed", text),
-                Seen::Never(_, text) => ("never", text),
+        let check = |vm: &Vm, milestone, expected: &str, words: &str| {
+            let (kind, text) = match milestone_status(vm, milestone) {
+                MilestoneStatus::Reached(text) => ("reached", text),
+                MilestoneStatus::Pending(text) => ("not yet", text),
+                MilestoneStatus::Unreachable(ExitKind::Failed, text) => ("failed", text),
+                MilestoneStatus::Unreachable(_, text) => ("never", text),
             };
-            assert!(kind == expected && text.contains(words), "{wanted:?}: {kind}: {text}");
+            assert!(
+                kind == expected && text.contains(words),
+                "{milestone:?}: {kind}: {text}"
+            );
         };
         check(
             &with(|vm| vm.set_state(State::Starting)),

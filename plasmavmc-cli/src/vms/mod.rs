@@ -1,46 +1,46 @@
 //! `plasmavmc vm`.
 
-mod change;
 mod clone;
 mod confirm;
 mod console;
 mod create;
 mod export;
-mod exposed;
+mod exposed_ports;
 mod file;
 mod guest;
-mod in_turn;
-mod kept;
-mod look;
+mod inspect;
+mod kept_disks;
 mod milestone;
 mod power;
 mod proxy;
+mod rolling;
 mod screen;
 mod set;
 pub mod snapshots;
 mod ssh;
+mod update;
 mod watch;
 
 use crate::args::VmCommand;
 use crate::context::Context;
 use crate::failure::Failure;
 
-pub use confirm::{confirm, is_asked};
-pub use create::set_usual;
-pub use exposed::note as note_exposed_ports;
+pub use confirm::{confirm, is_interactive};
+pub use create::apply_defaults;
+pub use exposed_ports::print_endpoints as note_exposed_ports;
 pub use file::read as read_text;
-pub use guest::{choose_keys, comment_of, keys_of};
-pub use look::{all_vms, current};
-pub use milestone::reach;
-pub use snapshots::before as snapshot_before;
-pub use ssh::{quoted, quoted_if_needed};
+pub use guest::{choose_keys, key_comment, keys_from_arg};
+pub use inspect::{all_vms, fetch_vm};
+pub use milestone::wait_for_milestone;
+pub use snapshots::take_before_change as snapshot_before;
+pub use ssh::{shell_quote, shell_quote_if_needed};
 
 pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
     match command {
         VmCommand::Create(args) => create::run(context, *args).await,
         VmCommand::Clone(args) => clone::run(context, args).await,
-        VmCommand::Get(args) => look::get(context, args).await,
-        VmCommand::List(args) => look::list(context, args).await,
+        VmCommand::Get(args) => inspect::get(context, args).await,
+        VmCommand::List(args) => inspect::list(context, args).await,
         VmCommand::Start(args) => power::start(context, args).await,
         VmCommand::Stop(args) => power::stop(context, args).await,
         VmCommand::Reboot(args) => power::reboot(context, args).await,
@@ -51,15 +51,15 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
         VmCommand::Migrate(args) => power::migrate(context, args).await,
         VmCommand::Recover(args) => power::recover(context, args).await,
         VmCommand::Delete(args) => power::delete(context, args).await,
-        VmCommand::Update(args) => change::run(context, *args).await,
+        VmCommand::Update(args) => update::run(context, *args).await,
         VmCommand::Console(args) => console::run(context, args).await,
         VmCommand::Ssh(args) => ssh::run(context, args).await,
         VmCommand::Proxy(args) => proxy::run(context, args).await,
         VmCommand::Screen(args) => screen::run(context, args).await,
         VmCommand::Snapshot(command) => snapshots::run(context, command).await,
         VmCommand::Export { vm, directory } => export::run(context, &vm, &directory).await,
-        VmCommand::Explain(args) => look::explain(context, args).await,
-        VmCommand::Usage(args) => look::usage(context, args).await,
+        VmCommand::Explain(args) => inspect::explain(context, args).await,
+        VmCommand::Usage(args) => inspect::usage(context, args).await,
         VmCommand::Watch(args) => watch::run(context, args).await,
     }
 }

@@ -7,31 +7,31 @@ use plasmavmc_proto::api::{
     Vm, VmSpec, vm,
 };
 
-use super::confirm::{confirm, is_asked};
-use super::in_turn::{self, Switch};
-use super::kept::with_command;
-use super::look::current;
+use super::confirm::{confirm, is_interactive};
+use super::inspect::fetch_vm;
+use super::kept_disks::with_create_command;
+use super::rolling::{self, PowerCommand};
 use crate::args::{
     DeleteArgs, MigrateArgs, QuickArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, WaitArgs,
 };
-use crate::client::Ask;
+use crate::client::UnaryCall;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
-use crate::show::{milliseconds, state_word, vm_line};
+use crate::show::{format_duration_ms, state_name, vm_line};
 
 pub async fn start(context: &Context, args: StartArgs) -> Result<(), Failure> {
-    in_turn::run(context, Switch::Start, args.power, args.until.until, &[]).await
+    rolling::run(context, PowerCommand::Start, args.power, args.until.until, &[]).await
 }
 
 pub async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
-    in_turn::run(context, Switch::Stop { force: args.force }, args.power, None, &[]).await
+    rolling::run(context, PowerCommand::Stop { force: args.force }, args.power, None, &[]).await
 }
 
 pub async fn reboot(context: &Context, args: RebootArgs) -> Result<(), Failure> {
-    in_turn::run(
+    rolling::run(
         context,
-        Switch::Reboot,
+        PowerCommand::Reboot,
         args.power,
         args.until.until,
         &args.check.checks,
@@ -40,8 +40,8 @@ pub async fn reboot(context: &Context, args: RebootArgs) -> Result<(), Failure> 
 }
 
 pub async fn restart(context: &Context, args: RestartArgs) -> Result<(), Failure> {
-    let switch = Switch::Restart { force: args.force };
-    in_turn::run(context, switch, args.power, args.until.until, &args.check.checks).await
+    let switch = PowerCommand::Restart { force: args.force };
+    rolling::run(context, switch, args.power, args.until.until, &args.check.checks).await
 }
 
 pub async fn reset(context: &Context, args: QuickArgs) -> Result<(), Failure> {
@@ -50,7 +50,13 @@ pub async fn reset(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         wait: false,
     };
-    carry_out(context, Deed::new("reset", "reset", &args.vm), request, args.wait).await
+    execute(
+        context,
+        ActionSummary::new("reset", "reset", &args.vm),
+        request,
+        args.wait,
+    )
+    .await
 }
 
 pub async fn pause(context: &Context, args: QuickArgs) -> Result<(), Failure> {
@@ -59,7 +65,13 @@ pub async fn pause(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         wait: false,
     };
-    carry_out(context, Deed::new("pause", "paused", &args.vm), request, args.wait).await
+    execute(
+        context,
+        ActionSummary::new("pause", "paused", &args.vm),
+        request,
+        args.wait,
+    )
+    .await
 }
 
 pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
@@ -68,7 +80,13 @@ pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         wait: false,
     };
-    carry_out(context, Deed::new("resume", "resumed", &args.vm), request, args.wait).await
+    execute(
+        context,
+        ActionSummary::new("resume", "resumed", &args.vm),
+        request,
+        args.wait,
+    )
+    .await
 }
 
 pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {
@@ -80,32 +98,38 @@ pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure
         cold: args.cold,
         ..MigrateVmRequest::default()
     };
-    carry_out(context, Deed::new("migrate", "migrated", &args.vm), request, args.wait).await
+    execute(
+        context,
+        ActionSummary::new("migrate", "migrated", &args.vm),
+        request,
+        args.wait,
+    )
+    .await
 }
 
 pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
-    let doing = format!("recover vm {}", args.vm);
+    let action = format!("recover vm {}", args.vm);
     let request = RecoverVmRequest {
         id: args.vm,
         from_replica: args.from_replica,
         accept_loss: args.accept_loss,
     };
-    let vm = context.client.ask(&doing, request).await?;
-    context.screen.one(&vm, || vm_line(&vm))
+    let vm = context.client.call(&action, request).await?;
+    context.screen.print_one(&vm, || vm_line(&vm))
 }
 
 pub async fn delete(context: &Context, args: DeleteArgs) -> Result<(), Failure> {
-    let needs_yes = !args.yes && is_asked();
+    let needs_yes = !args.yes && is_interactive();
     let mut id = args.vm.clone();
-    let mut kept = None;
+    let mut kept_spec = None;
     if needs_yes || args.keep_disks {
-        let vm = current(context, &format!("get vm {id}"), &id).await?;
+        let vm = fetch_vm(context, &format!("get vm {id}"), &id).await?;
         if needs_yes {
             confirm_deletion(&vm, &args)?;
         }
         // Deletes by id: exactly this VM, even if another one takes its name meanwhile.
         id = vm.id;
-        kept = vm.spec.filter(|_| args.keep_disks);
+        kept_spec = vm.spec.filter(|_| args.keep_disks);
     }
     let request = DeleteVmRequest {
         id,
@@ -115,83 +139,83 @@ pub async fn delete(context: &Context, args: DeleteArgs) -> Result<(), Failure> 
         request_id: context.request_id(),
         wait: false,
     };
-    let deed = Deed {
-        kept,
-        ..Deed::new("delete", "deleted", &args.vm)
+    let summary = ActionSummary {
+        kept_spec,
+        ..ActionSummary::new("delete", "deleted", &args.vm)
     };
-    carry_out(context, deed, request, args.wait).await
+    execute(context, summary, request, args.wait).await
 }
 
 fn confirm_deletion(vm: &Vm, args: &DeleteArgs) -> Result<(), Failure> {
-    let state = state_word(vm.state());
-    let plug = match vm.state() {
+    let state = state_name(vm.state());
+    let kill_warning = match vm.state() {
         vm::State::Stopped | vm::State::Failed | vm::State::Pending => "",
         _ if args.force => "; it will be killed",
         _ => "",
     };
     let disks = if args.keep_disks { "" } else { " and its disks" };
     confirm(&format!(
-        "Permanently delete vm {}{disks} (vmid {}, {state}{plug})?",
+        "Permanently delete vm {}{disks} (vmid {}, {state}{kill_warning})?",
         vm.name, vm.vmid
     ))
 }
 
 /// The words for an action.
-pub struct Deed<'a> {
+pub struct ActionSummary<'a> {
     verb: &'static str,
-    past: &'static str,
+    past_tense: &'static str,
     vm: &'a str,
     /// What the VM was like whose disks are kept.
-    kept: Option<VmSpec>,
+    kept_spec: Option<VmSpec>,
 }
 
-impl<'a> Deed<'a> {
-    pub fn new(verb: &'static str, past: &'static str, vm: &'a str) -> Self {
+impl<'a> ActionSummary<'a> {
+    pub fn new(verb: &'static str, past_tense: &'static str, vm: &'a str) -> Self {
         Self {
             verb,
-            past,
+            past_tense,
             vm,
-            kept: None,
+            kept_spec: None,
         }
     }
 }
 
-async fn carry_out<Q: Ask<Answer = Operation>>(
+async fn execute<Q: UnaryCall<Answer = Operation>>(
     context: &Context,
-    deed: Deed<'_>,
+    summary: ActionSummary<'_>,
     request: Q,
     wait: WaitArgs,
 ) -> Result<(), Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let operation = context
         .client
-        .ask(&format!("{} {}", deed.verb, deed.vm), request)
+        .call(&format!("{} {}", summary.verb, summary.vm), request)
         .await?;
-    see_through(context, deed, begun, operation, wait).await
+    wait_and_report(context, summary, started, operation, wait).await
 }
 
 /// Follows the operation to its end, and says what was done.
-pub async fn see_through(
+pub async fn wait_and_report(
     context: &Context,
-    deed: Deed<'_>,
-    begun: Instant,
+    summary: ActionSummary<'_>,
+    started: Instant,
     operation: Operation,
     wait: WaitArgs,
 ) -> Result<(), Failure> {
     let text = |ended: &Operation| {
-        let took = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let took = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let name = match ended.vm_name.as_str() {
-            "" => deed.vm,
+            "" => summary.vm,
             name => name,
         };
-        let done = format!("{} {name} in {}", deed.past, milliseconds(took));
-        match &deed.kept {
-            Some(spec) => format!("{done}\n{}", with_command(&ended.step, spec)),
+        let done = format!("{} {name} in {}", summary.past_tense, format_duration_ms(took));
+        match &summary.kept_spec {
+            Some(spec) => format!("{done}\n{}", with_create_command(&ended.step, spec)),
             None if ended.kind == "migrate" && ended.items.is_empty() => format!("{done}: {}", ended.step),
             None => done,
         }
     };
-    progress::finish(context, operation, wait, text)
+    progress::wait_or_detach(context, operation, wait, text)
         .await
         .map_err(with_advice)
 }

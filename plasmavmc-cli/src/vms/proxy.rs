@@ -16,47 +16,47 @@ use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::look::current;
+use super::inspect::fetch_vm;
 use crate::args::ProxyArgs;
 use crate::client::Client;
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::show::addresses;
+use crate::failure::{ExitKind, Failure};
+use crate::show::private_addresses;
 
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// How many pieces may wait for the server.
-const WAITING: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 /// How long a guest may take until its services answer. The first boot takes minutes, and installs packages.
-pub const BOOTS_WITHIN: Duration = Duration::from_secs(600);
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// People are told soon that this waits: the server itself tries for some seconds before it answers.
-const TOLD_AFTER: Duration = Duration::from_secs(1);
-const TRY_AGAIN: Duration = Duration::from_millis(500);
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// An open connection.
-pub struct Connection {
+pub struct GuestTunnel {
     to_guest: mpsc::Sender<ConnectRequest>,
     from_guest: Streaming<ConnectResponse>,
 }
 
 pub async fn run(context: &Context, args: ProxyArgs) -> Result<(), Failure> {
     let connection = connect(context, &args).await?;
-    carry(connection, tokio::io::stdin(), tokio::io::stdout()).await
+    relay(connection, tokio::io::stdin(), tokio::io::stdout()).await
 }
 
 /// Connects to the guest, and says that it waits if that takes longer.
-async fn connect(context: &Context, args: &ProxyArgs) -> Result<Connection, Failure> {
-    let mut connecting = pin!(keep_trying(context, args));
+async fn connect(context: &Context, args: &ProxyArgs) -> Result<GuestTunnel, Failure> {
+    let mut connecting = pin!(connect_with_retry(context, args));
     tokio::select! {
         connected = connecting.as_mut() => connected,
-        () = tell(context, args) => connecting.await,
+        () = print_wait_notice(context, args) => connecting.await,
     }
 }
 
-async fn tell(context: &Context, args: &ProxyArgs) {
-    sleep(TOLD_AFTER).await;
-    if let Some(limit) = patience(context, &args.vm).await {
+async fn print_wait_notice(context: &Context, args: &ProxyArgs) {
+    sleep(NOTICE_DELAY).await;
+    if let Some(limit) = boot_timeout(context, &args.vm).await {
         let limit = humantime::format_duration(limit);
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "{} is not responding on port {} yet; waiting for up to {limit}",
             args.vm, args.port
         ));
@@ -64,18 +64,18 @@ async fn tell(context: &Context, args: &ProxyArgs) {
 }
 
 /// While the guest may still be booting, a refusal is not final.
-async fn keep_trying(context: &Context, args: &ProxyArgs) -> Result<Connection, Failure> {
-    let begun = Instant::now();
+async fn connect_with_retry(context: &Context, args: &ProxyArgs) -> Result<GuestTunnel, Failure> {
+    let started = Instant::now();
     loop {
         let failure = match open(&context.client, &args.vm, Target::Port(args.port.into())).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
-        let may_pass = matches!(failure.exit(), Exit::Refused | Exit::TimedOut);
-        let Some(limit) = patience(context, &args.vm).await.filter(|_| may_pass) else {
+        let is_transient = matches!(failure.exit(), ExitKind::Refused | ExitKind::TimedOut);
+        let Some(limit) = boot_timeout(context, &args.vm).await.filter(|_| is_transient) else {
             return Err(failure);
         };
-        if begun.elapsed() >= limit {
+        if started.elapsed() >= limit {
             let limit = humantime::format_duration(limit);
             return Err(failure.reworded(|_| {
                 format!(
@@ -85,20 +85,20 @@ async fn keep_trying(context: &Context, args: &ProxyArgs) -> Result<Connection, 
                 )
             }));
         }
-        sleep(TRY_AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns once the guest accepts connections at this port.
-pub async fn accepts(client: &Client, vm: &str, port: u16) {
+pub async fn wait_for_port(client: &Client, vm: &str, port: u16) {
     while open(client, vm, Target::Port(port.into())).await.is_err() {
-        sleep(TRY_AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-pub async fn open(client: &Client, vm: &str, target: Target) -> Result<Connection, Failure> {
+pub async fn open(client: &Client, vm: &str, target: Target) -> Result<GuestTunnel, Failure> {
     let attempt = |channel, _| async move {
-        let (to_guest, input) = mpsc::channel(WAITING);
+        let (to_guest, input) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let first = ConnectRequest {
             id: vm.to_owned(),
             target: Some(target),
@@ -108,28 +108,28 @@ pub async fn open(client: &Client, vm: &str, target: Target) -> Result<Connectio
         sent.map_err(|_| Status::internal("the connection queue is closed"))?;
         let mut client = VmServiceClient::new(channel);
         let from_guest = client.connect(ReceiverStream::new(input)).await?.into_inner();
-        Ok(Connection { to_guest, from_guest })
+        Ok(GuestTunnel { to_guest, from_guest })
     };
     let what = match target {
         Target::Port(port) => format!("port {port}"),
         Target::Screen(_) => "the screen".to_owned(),
     };
     client
-        .go_round(&format!("connect to {what} of {vm}"), None, attempt)
+        .try_servers(&format!("connect to {what} of {vm}"), None, attempt)
         .await
 }
 
 /// How long to wait for the services of the guest. `None` if it has booted, or is not on.
-async fn patience(context: &Context, vm: &str) -> Option<Duration> {
-    let vm = current(context, "get the VM", vm).await.ok()?;
+async fn boot_timeout(context: &Context, vm: &str) -> Option<Duration> {
+    let vm = fetch_vm(context, "get the VM", vm).await.ok()?;
     let is_on = matches!(vm.state(), State::Pending | State::Starting | State::Running);
-    let may_be_booting = is_on && vm.agent != "responding" && addresses(&vm).next().is_some();
-    may_be_booting.then(|| context.timeout.unwrap_or(BOOTS_WITHIN))
+    let may_be_booting = is_on && vm.agent != "responding" && private_addresses(&vm).next().is_some();
+    may_be_booting.then(|| context.timeout.unwrap_or(BOOT_TIMEOUT))
 }
 
 /// Copies bytes both ways until the guest closes the connection.
-pub async fn carry(
-    connection: Connection,
+pub async fn relay(
+    connection: GuestTunnel,
     input: impl AsyncRead + Unpin,
     output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
@@ -143,8 +143,8 @@ async fn receive(
     mut from_guest: Streaming<ConnectResponse>,
     mut output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
-    let broke_off = |status: Status| Failure::BrokeOff {
-        doing: "the connection to the guest".to_owned(),
+    let broke_off = |status: Status| Failure::StreamBroken {
+        action: "the connection to the guest".to_owned(),
         why: status.message().to_owned(),
     };
     let not_written = |error| Failure::io("write to standard output", error);
@@ -157,7 +157,7 @@ async fn receive(
 
 /// Returns only if the input fails.
 async fn send(mut input: impl AsyncRead + Unpin, to_guest: mpsc::Sender<ConnectRequest>) -> Failure {
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = match input.read(&mut buffer).await {
             Ok(0) => break,
@@ -190,7 +190,7 @@ mod tests {
     use crate::args::Cli;
     use crate::client::parse_server;
     use crate::fake::{Fake, one};
-    use crate::show::Screen;
+    use crate::show::Printer;
 
     #[tokio::test]
     async fn a_guest_that_answers_after_the_end_of_the_input_is_heard() {
@@ -209,14 +209,14 @@ mod tests {
         let client = Client::new(vec![parse_server(&fake.address).unwrap()], Duration::from_secs(10));
         let connection = open(&client, "web", Target::Port(22)).await.unwrap();
         let mut output = Vec::new();
-        carry(connection, b" hello".as_slice(), &mut output).await.unwrap();
+        relay(connection, b" hello".as_slice(), &mut output).await.unwrap();
         assert_eq!(output, b"got web hello");
     }
 
     fn context(server: &str, options: &[&str]) -> Context {
         let line = ["plasmavmc", "--server", server, "vm", "list"];
         let global = Cli::try_parse_from(line.iter().chain(options)).unwrap().global;
-        Context::new(&global, Screen::of(&global)).unwrap()
+        Context::new(&global, Printer::new(&global)).unwrap()
     }
 
     fn ssh() -> ProxyArgs {

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio_stream::wrappers::TcpListenerStream;
 
-use super::proxy::{carry, open};
+use super::proxy::{open, relay};
 use crate::args::ScreenArgs;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -27,14 +27,14 @@ pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     let listener = listener.map_err(not_listening)?;
     let address = listener.local_addr().map_err(not_listening)?;
     let url = format!("vnc://{address}");
-    context.screen.value(&url, || url.clone())?;
-    context.screen.note(
+    context.screen.print_value(&url, || url.clone())?;
+    context.screen.print_note(
         "open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C \
              to disconnect",
     );
     tokio::select! {
         served = serve(context, &args.vm, listener) => served,
-        () = closed(start_viewer(address)) => Ok(()),
+        () = wait_for_viewer(start_viewer(address)) => Ok(()),
         interrupted = tokio::signal::ctrl_c() => interrupted.map_err(|error| Failure::io("wait for Ctrl-C", error)),
     }
 }
@@ -44,18 +44,18 @@ async fn serve(context: &Context, vm: &str, listener: TcpListener) -> Result<(),
     TcpListenerStream::new(listener)
         .map_err(|error| Failure::io("accept a connection", error))
         .try_for_each_concurrent(MAX_VIEWERS, |viewer| async move {
-            if let Err(failure) = show(context, vm, viewer).await {
-                context.screen.note(&failure.to_string());
+            if let Err(failure) = relay_viewer(context, vm, viewer).await {
+                context.screen.print_note(&failure.to_string());
             }
             Ok(())
         })
         .await
 }
 
-async fn show(context: &Context, vm: &str, viewer: TcpStream) -> Result<(), Failure> {
+async fn relay_viewer(context: &Context, vm: &str, viewer: TcpStream) -> Result<(), Failure> {
     let connection = open(&context.client, vm, Target::Screen(true)).await?;
     let (from_viewer, to_viewer) = viewer.into_split();
-    match carry(connection, from_viewer, to_viewer).await {
+    match relay(connection, from_viewer, to_viewer).await {
         // The program was closed.
         Err(Failure::Io { .. }) => Ok(()),
         ended => ended,
@@ -81,7 +81,7 @@ fn start_viewer(address: SocketAddr) -> Option<Child> {
 }
 
 /// Returns when the user has closed the program. One that failed may be replaced by another one.
-async fn closed(viewer: Option<Child>) {
+async fn wait_for_viewer(viewer: Option<Child>) {
     if let Some(mut viewer) = viewer
         && viewer.wait().await.is_ok_and(|status| status.success())
     {

@@ -6,49 +6,49 @@
 
 use plasmavmc_proto::api::VmSpec;
 
-use crate::fields::{FieldError, Node, merge, node_of};
+use crate::fields::{FieldError, Node, merge, to_node};
 
 /// A specification with changes, and the outermost fields that they affect.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Changed {
+pub struct SpecUpdate {
     pub spec: VmSpec,
     pub fields: Vec<String>,
 }
 
 /// Applies all changes in order.
-pub fn set_all(spec: &VmSpec, changes: &[String]) -> Result<Changed, FieldError> {
-    let mut tree = node_of(spec);
+pub fn set_all(spec: &VmSpec, changes: &[String]) -> Result<SpecUpdate, FieldError> {
+    let mut tree = to_node(spec);
     let mut fields: Vec<String> = Vec::new();
     for change in changes {
         let (path, value) = change
             .split_once('=')
             .ok_or_else(|| FieldError::new(change, "has no value; expected --set FIELD=VALUE"))?;
-        let steps = steps(path)?;
+        let steps = parse_path(path)?;
         let value = read_value(value, path)?;
-        put(&mut tree, &steps, value, path)?;
+        set_at_path(&mut tree, &steps, value, path)?;
         // A list entry is looked up after the earlier changes were applied.
-        tree = node_of(&merge(&VmSpec::default(), &tree)?);
-        if let Some(Step::Field(outermost)) = steps.first()
+        tree = to_node(&merge(&VmSpec::default(), &tree)?);
+        if let Some(PathSegment::Field(outermost)) = steps.first()
             && !fields.contains(outermost)
         {
             fields.push(outermost.clone());
         }
     }
-    Ok(Changed {
+    Ok(SpecUpdate {
         spec: merge(&VmSpec::default(), &tree)?,
         fields,
     })
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Step {
+enum PathSegment {
     Field(String),
     /// An entry of a list, by name or number.
     Entry(String),
 }
 
 /// Splits a path such as `disks[0].size_mb` into steps.
-fn steps(path: &str) -> Result<Vec<Step>, FieldError> {
+fn parse_path(path: &str) -> Result<Vec<PathSegment>, FieldError> {
     let wrong = || {
         FieldError::new(
             path,
@@ -62,12 +62,12 @@ fn steps(path: &str) -> Result<Vec<Step>, FieldError> {
         if name.is_empty() || !name.chars().all(is_word) {
             return Err(wrong());
         }
-        steps.push(Step::Field(name.replace('-', "_")));
+        steps.push(PathSegment::Field(name.replace('-', "_")));
         for entry in entries.split_terminator(']') {
             let entry = entry
                 .strip_prefix('[')
                 .filter(|entry| !entry.is_empty() && entry.chars().all(is_word));
-            steps.push(Step::Entry(entry.ok_or_else(wrong)?.to_owned()));
+            steps.push(PathSegment::Entry(entry.ok_or_else(wrong)?.to_owned()));
         }
         if !entries.is_empty() && !entries.ends_with(']') {
             return Err(wrong());
@@ -84,27 +84,29 @@ fn read_value(text: &str, path: &str) -> Result<Node, FieldError> {
 }
 
 /// Sets the value at the end of the path. Missing groups are created; list entries must exist.
-fn put(tree: &mut Node, steps: &[Step], value: Node, path: &str) -> Result<(), FieldError> {
+fn set_at_path(tree: &mut Node, steps: &[PathSegment], value: Node, path: &str) -> Result<(), FieldError> {
     let Some((step, rest)) = steps.split_first() else {
         *tree = value;
         return Ok(());
     };
     match (step, tree) {
-        (Step::Field(name), tree @ (Node::Mapping(_) | Node::Null)) => put(&mut tree[name.as_str()], rest, value, path),
-        (Step::Entry(entry), Node::Sequence(items)) => {
+        (PathSegment::Field(name), tree @ (Node::Mapping(_) | Node::Null)) => {
+            set_at_path(&mut tree[name.as_str()], rest, value, path)
+        }
+        (PathSegment::Entry(entry), Node::Sequence(items)) => {
             let count = items.len();
             let is_meant = |item: &Node| item.get("name") == Some(&Node::String(entry.clone()));
             let index = entry.parse().ok().or_else(|| items.iter().position(is_meant));
             let item = index.and_then(|index: usize| items.get_mut(index));
             let item =
                 item.ok_or_else(|| FieldError::new(path, format!("does not exist; the list has {count} entries")))?;
-            put(item, rest, value, path)
+            set_at_path(item, rest, value, path)
         }
-        (Step::Field(name), _) => Err(FieldError::new(
+        (PathSegment::Field(name), _) => Err(FieldError::new(
             path,
             format!("does not exist; {name} is not inside a group of fields"),
         )),
-        (Step::Entry(_), _) => Err(FieldError::new(path, "does not exist; the field is not a list")),
+        (PathSegment::Entry(_), _) => Err(FieldError::new(path, "does not exist; the field is not a list")),
     }
 }
 
@@ -138,7 +140,7 @@ mod tests {
         }
     }
 
-    fn change(changes: &[&str]) -> Result<Changed, String> {
+    fn change(changes: &[&str]) -> Result<SpecUpdate, String> {
         let changes: Vec<String> = changes.iter().map(|change| (*change).to_owned()).collect();
         set_all(&before(), &changes).map_err(|error| error.to_string())
     }
@@ -152,7 +154,7 @@ mod tests {
         expected.set_agent(AgentPolicy::None);
         assert_eq!(
             changed,
-            Changed {
+            SpecUpdate {
                 spec: expected,
                 fields: ["vcpus", "disks", "agent"].map(str::to_owned).to_vec()
             }

@@ -9,19 +9,21 @@ use crate::args::{SnapshotCommand, WaitArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
-use crate::show::{age, clock_time, now_ms, snapshots_table};
+use crate::show::{age, format_timestamp, now_ms, snapshots_table};
 
-const WAITS: WaitArgs = WaitArgs { no_wait: false };
+const ALWAYS_WAIT: WaitArgs = WaitArgs { no_wait: false };
 /// The name under which the disks before the last restore or revert are listed.
-const UNDO: &str = "undo";
+const UNDO_SNAPSHOT: &str = "undo";
 
 /// Such as `patch-20261226-093015`, in UTC.
-fn name_of_now(prefix: &str) -> String {
-    let time = clock_time(now_ms()).replace(['-', ':', 'Z'], "").replace('T', "-");
+fn timestamped_name(prefix: &str) -> String {
+    let time = format_timestamp(now_ms())
+        .replace(['-', ':', 'Z'], "")
+        .replace('T', "-");
     format!("{prefix}-{time}")
 }
 
-async fn begin(context: &Context, vm: &str, name: &str, description: String) -> Result<Operation, Failure> {
+async fn request_snapshot(context: &Context, vm: &str, name: &str, description: String) -> Result<Operation, Failure> {
     let request = CreateSnapshotRequest {
         id: vm.to_owned(),
         snapshot: name.to_owned(),
@@ -30,39 +32,39 @@ async fn begin(context: &Context, vm: &str, name: &str, description: String) -> 
     };
     context
         .client
-        .ask(&format!("take a snapshot of vm {vm}"), request)
+        .call(&format!("take a snapshot of vm {vm}"), request)
         .await
 }
 
 /// Takes a snapshot before another command changes a VM, if it has disks.
-pub async fn before(context: &Context, vm: &str, command: &str) -> Result<(), Failure> {
-    let name = name_of_now(command);
-    match begin(context, vm, &name, format!("before 'plasmavmc {command}'")).await {
-        Err(Failure::Answered { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
-        begun => progress::to_end_silently(context, begun?).await?,
+pub async fn take_before_change(context: &Context, vm: &str, command: &str) -> Result<(), Failure> {
+    let name = timestamped_name(command);
+    match request_snapshot(context, vm, &name, format!("before 'plasmavmc {command}'")).await {
+        Err(Failure::Rejected { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
+        begun => progress::wait_silently(context, begun?).await?,
     };
-    context.screen.note(&format!(
+    context.screen.print_note(&format!(
         "{vm}: to roll back, run plasmavmc vm snapshot revert {vm} {name}"
     ));
     Ok(())
 }
 
-pub async fn all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> {
+pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> {
     let request = ListSnapshotsRequest { id: vm.to_owned() };
     Ok(context
         .client
-        .ask(&format!("list the snapshots of vm {vm}"), request)
+        .call(&format!("list the snapshots of vm {vm}"), request)
         .await?
         .snapshots)
 }
 
 /// Only the last restore or revert can be undone.
 pub fn warn_of_undo(context: &Context, vm: &str, snapshots: &[Snapshot]) {
-    if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO) {
-        context.screen.note(&format!(
+    if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT) {
+        context.screen.print_note(&format!(
             "This permanently deletes the disks that {vm} had before the restore or revert {} \
              ago. To keep those instead of the current ones, first run: plasmavmc vm snapshot \
-             revert {vm} {UNDO}",
+             revert {vm} {UNDO_SNAPSHOT}",
             age(now_ms(), undo.created_at_ms)
         ));
     }
@@ -72,22 +74,26 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
     let screen = &context.screen;
     match command {
         SnapshotCommand::Create { vm, name, description } => {
-            let name = name.unwrap_or_else(|| name_of_now("s"));
-            let operation = begin(context, &vm, &name, description).await?;
-            progress::finish(context, operation, WAITS, |ended| {
+            let name = name.unwrap_or_else(|| timestamped_name("s"));
+            let operation = request_snapshot(context, &vm, &name, description).await?;
+            progress::wait_or_detach(context, operation, ALWAYS_WAIT, |ended| {
                 format!("created snapshot {name} of {vm}: {}", ended.step)
             })
             .await
         }
         SnapshotCommand::List { vm } => {
-            let snapshots = all(context, &vm).await?;
-            screen.list(&snapshots, || snapshots_table(&snapshots, screen.colours, now_ms()))
+            let snapshots = fetch_all(context, &vm).await?;
+            screen.print_list(&snapshots, || snapshots_table(&snapshots, screen.colours, now_ms()))
         }
         SnapshotCommand::Revert { vm, name, yes } => {
-            let mut snapshots = if yes { Vec::new() } else { all(context, &vm).await? };
-            if name != UNDO {
+            let mut snapshots = if yes {
+                Vec::new()
+            } else {
+                fetch_all(context, &vm).await?
+            };
+            if name != UNDO_SNAPSHOT {
                 warn_of_undo(context, &vm, &snapshots);
-                snapshots.retain(|snapshot| snapshot.name != UNDO);
+                snapshots.retain(|snapshot| snapshot.name != UNDO_SNAPSHOT);
             }
             let mut from = snapshots.iter().skip_while(|snapshot| snapshot.name != name);
             if let Some(snapshot) = from.next() {
@@ -100,8 +106,8 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
                 snapshot: name.clone(),
                 request_id: context.request_id(),
             };
-            let operation = context.client.ask(&format!("revert vm {vm}"), request).await?;
-            progress::finish(context, operation, WAITS, |ended| {
+            let operation = context.client.call(&format!("revert vm {vm}"), request).await?;
+            progress::wait_or_detach(context, operation, ALWAYS_WAIT, |ended| {
                 format!("reverted {vm} to snapshot {name}: {}", ended.step)
             })
             .await
@@ -113,13 +119,13 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             };
             let deleted = context
                 .client
-                .ask(&format!("delete a snapshot of vm {vm}"), request)
+                .call(&format!("delete a snapshot of vm {vm}"), request)
                 .await?;
             let space = match deleted.warning.as_str() {
                 "" => "its space is freed in the background",
                 warning => warning,
             };
-            screen.note(&format!("deleted snapshot {name} of {vm}; {space}"));
+            screen.print_note(&format!("deleted snapshot {name} of {vm}; {space}"));
             Ok(())
         }
     }

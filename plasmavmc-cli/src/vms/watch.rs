@@ -6,13 +6,13 @@ use plasmavmc_proto::api::{Vm, WatchVmsRequest, WatchVmsResponse};
 use crate::args::WatchArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Mapping, Node, node_of};
-use crate::resume::{End, Next, resumed};
-use crate::show::{clock_time, now_ms, vm_line};
+use crate::fields::{Mapping, Node, to_node};
+use crate::resume::{StreamControl, StreamEnd, follow_resumable};
+use crate::show::{format_timestamp, now_ms, vm_line};
 
 pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
     let vm = args.vm.clone().unwrap_or_default();
-    let mut names = Names::default();
+    let mut names = VmNameCache::default();
     let mut from = args.from;
     loop {
         let request = |from_revision| WatchVmsRequest {
@@ -20,24 +20,28 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
             id: vm.clone(),
         };
         let each = |response: WatchVmsResponse| {
-            let is_enough = args.once && response.is_current;
+            let should_stop = args.once && response.is_current;
             let revision = response.revision;
             show(context, response, &mut names)?;
-            Ok(if is_enough { Next::Enough } else { Next::From(revision) })
+            Ok(if should_stop {
+                StreamControl::Stop
+            } else {
+                StreamControl::Continue(revision)
+            })
         };
-        match resumed(&context.client, "watch VMs", from, request, each).await? {
-            End::Enough => return Ok(()),
+        match follow_resumable(&context.client, "watch VMs", from, request, each).await? {
+            StreamEnd::Stopped => return Ok(()),
             // The watched VM was deleted.
-            End::Ended if !vm.is_empty() => return Ok(()),
-            End::Ended => {
+            StreamEnd::Closed if !vm.is_empty() => return Ok(()),
+            StreamEnd::Closed => {
                 let why = "the server closed the stream".to_owned();
-                return Err(Failure::BrokeOff {
-                    doing: "watching VMs".to_owned(),
+                return Err(Failure::StreamBroken {
+                    action: "watching VMs".to_owned(),
                     why,
                 });
             }
-            End::Compacted => {
-                context.screen.note("some changes were missed; current state:");
+            StreamEnd::Compacted => {
+                context.screen.print_note("some changes were missed; current state:");
                 from = 0;
             }
         }
@@ -46,22 +50,22 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
 
 /// Remembers the names of deleted VMs.
 #[derive(Debug, Default)]
-struct Names(std::collections::BTreeMap<String, String>);
+struct VmNameCache(std::collections::BTreeMap<String, String>);
 
-impl Names {
-    fn keep(&mut self, vm: &Vm) {
+impl VmNameCache {
+    fn insert(&mut self, vm: &Vm) {
         self.0.insert(vm.id.clone(), vm.name.clone());
     }
 
-    fn forget(&mut self, id: &str) -> String {
+    fn remove(&mut self, id: &str) -> String {
         self.0.remove(id).unwrap_or_else(|| id.to_owned())
     }
 }
 
-fn show(context: &Context, response: WatchVmsResponse, names: &mut Names) -> Result<(), Failure> {
+fn show(context: &Context, response: WatchVmsResponse, names: &mut VmNameCache) -> Result<(), Failure> {
     let revision = response.revision;
     for change in response.changes.into_iter().filter_map(|change| change.change) {
-        let time = clock_time(now_ms());
+        let time = format_timestamp(now_ms());
         let node = |name: &str, value: Node| {
             Node::Mapping(Mapping::from_iter([
                 ("revision".into(), revision.into()),
@@ -70,14 +74,14 @@ fn show(context: &Context, response: WatchVmsResponse, names: &mut Names) -> Res
         };
         match change {
             Change::Vm(vm) => {
-                names.keep(&vm);
+                names.insert(&vm);
                 context
                     .screen
-                    .streamed(|| node("vm", node_of(&vm)), || format!("{time}  {}", vm_line(&vm)))?;
+                    .print_streamed(|| node("vm", to_node(&vm)), || format!("{time}  {}", vm_line(&vm)))?;
             }
             Change::Removed(id) => {
-                let name = names.forget(&id);
-                context.screen.streamed(
+                let name = names.remove(&id);
+                context.screen.print_streamed(
                     || node("removed", id.as_str().into()),
                     || format!("{time}  {name} was deleted"),
                 )?;

@@ -9,7 +9,7 @@ use plasmavmc_proto::api::{BackupResponse, Role, WhoAmIResponse};
 use tokio::process::Command;
 use tonic::Status;
 
-use super::WITHIN;
+use super::TIMEOUT;
 use super::fake::{Fake, one};
 
 /// Runs a command of somebody with this home directory.
@@ -21,7 +21,7 @@ async fn plasmavmc(home: &Path, arguments: &[&str]) -> Output {
         .env_remove("PLASMAVMC_SERVER")
         .kill_on_drop(true)
         .output();
-    tokio::time::timeout(WITHIN, running).await.expect("it ends").unwrap()
+    tokio::time::timeout(TIMEOUT, running).await.expect("it ends").unwrap()
 }
 
 /// A server at which alice is an operator, and her invitation.
@@ -42,7 +42,7 @@ async fn server() -> (Fake, Invitation) {
     })
     .await;
     let host = "6f1c2d3e-0000-4000-8000-00000000002a".parse().unwrap();
-    let address = fake.secured(authority.host_tls(host, &[]).unwrap().clients).await;
+    let address = fake.secured(authority.host_tls(host, &[]).unwrap().client_port).await;
     let invitation = Invitation {
         id: "alice".to_owned(),
         secret,

@@ -11,4 +11,4 @@ mod terminal;
 use std::time::Duration;
 
 /// How long one command may take.
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

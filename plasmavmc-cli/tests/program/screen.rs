@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
 use tokio::process::Command;
 
-use super::WITHIN;
+use super::TIMEOUT;
 use super::fake::{Fake, one};
 
 /// Writes down where it would connect to.
@@ -31,7 +31,7 @@ async fn a_viewer_is_started_with_the_printed_address_and_its_end_ends_the_comma
         .env("DISPLAY", ":0")
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(WITHIN, showing).await.expect("it ends").unwrap();
+    let output = tokio::time::timeout(TIMEOUT, showing).await.expect("it ends").unwrap();
     assert!(output.status.success(), "{output:?}");
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(printed.starts_with("vnc://127.0.0.1:"), "{printed}");

@@ -9,7 +9,7 @@ use plasmavmc_proto::api::{
 };
 use tokio::process::Command;
 
-use super::WITHIN;
+use super::TIMEOUT;
 use super::fake::{Fake, one};
 
 const ID: &str = "7d0c0b5e-0000-4000-8000-000000000001";
@@ -74,7 +74,7 @@ async fn whoever_creates_a_vm_is_told_which_key_to_name() {
             .env("HOME", home.path())
             .kill_on_drop(true)
             .output();
-        let output = tokio::time::timeout(WITHIN, creating).await.expect("it ends").unwrap();
+        let output = tokio::time::timeout(TIMEOUT, creating).await.expect("it ends").unwrap();
         let option = match has_option {
             true => format!(" -- -i '{key}'"),
             false => String::new(),
@@ -106,7 +106,7 @@ async fn ssh_connects_directly_to_a_guest_outside_of_private_networks() {
         .env("HOME", programs.path())
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(WITHIN, logging_in)
+    let output = tokio::time::timeout(TIMEOUT, logging_in)
         .await
         .expect("it ends")
         .unwrap();
@@ -143,7 +143,7 @@ async fn ssh_reaches_the_guest_through_this_program() {
         .env_remove("PLASMAVMC_SERVER")
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(WITHIN, logging_in)
+    let output = tokio::time::timeout(TIMEOUT, logging_in)
         .await
         .expect("it ends")
         .unwrap();
@@ -182,7 +182,7 @@ async fn ssh_is_not_run_with_a_name_that_is_an_option_or_a_command() {
             .env("HOME", home.path())
             .env("PATH", home.path())
             .output();
-        let output = tokio::time::timeout(WITHIN, logging_in)
+        let output = tokio::time::timeout(TIMEOUT, logging_in)
             .await
             .expect("it ends")
             .unwrap();

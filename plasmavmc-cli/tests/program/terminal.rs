@@ -14,7 +14,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use tokio::process::{Child, Command};
 
-use super::WITHIN;
+use super::TIMEOUT;
 use super::fake::{Fake, one};
 
 struct Terminal {
@@ -41,7 +41,7 @@ impl Terminal {
     async fn becomes_raw(&self) {
         let begun = Instant::now();
         while !self.is_raw() {
-            assert!(begun.elapsed() < WITHIN, "the terminal never became raw");
+            assert!(begun.elapsed() < TIMEOUT, "the terminal never became raw");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -90,7 +90,7 @@ async fn silent_guest() -> Fake {
 }
 
 async fn status_of(mut console: Child) -> Option<i32> {
-    tokio::time::timeout(WITHIN, console.wait())
+    tokio::time::timeout(TIMEOUT, console.wait())
         .await
         .expect("it ends")
         .unwrap()

@@ -12,39 +12,45 @@ use crate::stored::{Entry, Key, Login, LoginKind, LoginOwner, User};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 
-pub const LINK_MS: u64 = 15 * 60 * 1000;
-pub const BROWSER_MS: u64 = 30 * 24 * 3600 * 1000;
+pub const LINK_TTL_MS: u64 = 15 * 60 * 1000;
+pub const BROWSER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
 /// One owner has at most so many logins and links.
-const MOST: usize = 64;
+const MAX_LOGINS: usize = 64;
 
 /// Whom a valid login stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holder<'a> {
+pub enum LoginPrincipal<'a> {
     Root,
     User(&'a User),
 }
 
 /// `None`: it is no longer valid. `authority` is the fingerprint of the cluster's key.
-pub fn holder<'a>(view: &'a ClusterView, login: &Login, authority: &str, now_ms: u64) -> Option<Holder<'a>> {
+pub fn principal<'a>(view: &'a ClusterView, login: &Login, authority: &str, now_ms: u64) -> Option<LoginPrincipal<'a>> {
     if login.expires_at_ms <= now_ms || login.authority != authority {
         return None;
     }
     let LoginOwner::User { name, created_at_ms } = &login.owner else {
-        return Some(Holder::Root);
+        return Some(LoginPrincipal::Root);
     };
     let user = &view.users.get(name)?.value;
-    (user.created_at_ms == *created_at_ms && !user.is_expired(now_ms)).then_some(Holder::User(user))
+    (user.created_at_ms == *created_at_ms && !user.is_expired(now_ms)).then_some(LoginPrincipal::User(user))
 }
 
 /// Stores a login. If its owner has too many, the one that would end first ends now, but not that
 /// of the same browser.
 pub fn add(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) -> Transaction {
-    let owned = || view.logins.values().filter(|known| known.value.owner == login.owner);
+    let owned = || {
+        view.logins
+            .values()
+            .filter(|existing| existing.value.owner == login.owner)
+    };
     let first = owned()
-        .filter(|known| known.value.kind != LoginKind::Browser || known.value.browser != login.browser)
-        .min_by_key(|known| known.value.expires_at_ms);
-    let surplus = first.filter(|_| owned().count() >= MOST).map(|first| &first.value);
-    end(view, |known| Some(known) == surplus, write).create(Entry::Login(id.clone(), login.clone()))
+        .filter(|existing| existing.value.kind != LoginKind::Browser || existing.value.browser != login.browser)
+        .min_by_key(|existing| existing.value.expires_at_ms);
+    let surplus = first
+        .filter(|_| owned().count() >= MAX_LOGINS)
+        .map(|first| &first.value);
+    revoke(view, |existing| Some(existing) == surplus, write).create(Entry::Login(id.clone(), login.clone()))
 }
 
 /// Exchanges a link for the login of a browser, which has this id and secret.
@@ -57,7 +63,7 @@ pub fn exchange(
 ) -> Option<Transaction> {
     let expires_at_ms = match link.kind {
         LoginKind::Browser => return None,
-        LoginKind::Link => now_ms + BROWSER_MS,
+        LoginKind::Link => now_ms + BROWSER_TTL_MS,
         LoginKind::Spare => link.expires_at_ms,
     };
     let login = Login {
@@ -66,15 +72,15 @@ pub fn exchange(
         expires_at_ms,
         ..link.clone()
     };
-    Some(end(view, |known| known == link, Transaction::new()).create(Entry::Login(id.clone(), login)))
+    Some(revoke(view, |existing| existing == link, Transaction::new()).create(Entry::Login(id.clone(), login)))
 }
 
 /// Deletes these logins and links.
-pub fn end(view: &ClusterView, is_meant: impl Fn(&Login) -> bool, write: Transaction) -> Transaction {
-    let meant = view.logins.iter().filter(|(_, known)| is_meant(&known.value));
-    meant.fold(write, |write, (id, known)| {
+pub fn revoke(view: &ClusterView, predicate: impl Fn(&Login) -> bool, write: Transaction) -> Transaction {
+    let matching = view.logins.iter().filter(|(_, existing)| predicate(&existing.value));
+    matching.fold(write, |write, (id, existing)| {
         let key = Key::Login(id.clone());
-        write.expect(key.clone(), known.revision).delete(key)
+        write.expect(key.clone(), existing.revision).delete(key)
     })
 }
 
@@ -112,7 +118,7 @@ mod tests {
                 };
                 (name.clone(), Stored::new(user, 1))
             }));
-            holder(&view, &login, authority, now_ms).is_some()
+            principal(&view, &login, authority, now_ms).is_some()
         };
         assert!(is_valid(Some((5, 0)), "key", 99));
         assert!(!is_valid(Some((5, 0)), "key", 100));

@@ -9,20 +9,20 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, Operation, UserName, VmDefaults, VmId, VmName, VmRecord,
-    VmRecordParts, VmRef, VmSpec, VmSpecFields,
+    DiskTask, LabelKey, LabelValue, NicNetwork, Operation, UserName, ValidationError, VmDefaults, VmId, VmName,
+    VmRecord, VmRecordFields, VmRef, VmSpec, VmSpecFields,
 };
 
 use crate::code::Code;
 use crate::snapshots;
-use crate::stored::{Entry, Key, Limits, User};
+use crate::stored::{Entry, Key, User, UserScope};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::{Rejection, refusal};
+use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::visible::running_memory_mb;
 
 /// What messages to a limited user call another VM.
-const OTHER: &str = "of-another-user";
+const REDACTED_NAME: &str = "of-another-user";
 
 /// The VMs that a caller sees and touches.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,7 +30,7 @@ pub enum Scope {
     #[default]
     All,
     /// Those with this label, because the user is limited to them.
-    Only {
+    Limited {
         user: UserName,
         key: LabelKey,
         value: LabelValue,
@@ -38,10 +38,10 @@ pub enum Scope {
 }
 
 impl Scope {
-    pub fn of(name: &UserName, user: &User) -> Self {
+    pub fn for_user(name: &UserName, user: &User) -> Self {
         match &user.only {
             None => Self::All,
-            Some(limits) => Self::Only {
+            Some(limits) => Self::Limited {
                 user: name.clone(),
                 key: limits.key.clone(),
                 value: limits.value.clone(),
@@ -56,7 +56,7 @@ impl Scope {
     /// The defaults for a new VM of the caller, who may be limited to other networks than the usual one.
     pub fn vm_defaults(&self, view: &ClusterView) -> VmDefaults {
         let mut defaults = VmDefaults::default();
-        if let Self::Only { user, .. } = self
+        if let Self::Limited { user, .. } = self
             && let Some(limits) = view.users.get(user).and_then(|user| user.value.only.as_ref())
             && !limits.network_names().contains(&defaults.network.as_str())
             && let Some(first) = limits.networks.first()
@@ -67,49 +67,51 @@ impl Scope {
     }
 
     /// Whether a VM with this specification is one of them.
-    pub fn has(&self, spec: &VmSpec) -> bool {
+    pub fn contains(&self, spec: &VmSpec) -> bool {
         match self {
             Self::All => true,
-            Self::Only { key, value, .. } => spec.labels.get(key) == Some(value),
+            Self::Limited { key, value, .. } => spec.labels.get(key) == Some(value),
         }
     }
 
-    pub fn sees(&self, view: &ClusterView, vm: VmId) -> bool {
+    pub fn can_see(&self, view: &ClusterView, vm: VmId) -> bool {
         let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-        !self.is_limited() || record.is_some_and(|record| self.has(record.value.spec()))
+        !self.is_limited() || record.is_some_and(|record| self.contains(record.value.spec()))
     }
 
     /// Whether the caller may hear of a VM through the id of an operation or a request. Only those who began it, or saw
     /// its VM, know this id. So it is enough for a VM that is gone, which has no labels any more.
-    pub fn sees_or_saw(&self, view: &ClusterView, vm: VmId) -> bool {
+    pub fn is_visible_or_removed(&self, view: &ClusterView, vm: VmId) -> bool {
         let is_gone = view.vms.get(&vm).is_none_or(|vm| vm.record.is_none());
-        is_gone || self.sees(view, vm)
+        is_gone || self.can_see(view, vm)
     }
 
     /// Whether the caller finds an operation in lists: it is about a VM that the caller sees, or the caller asked for it.
-    pub fn lists(&self, view: &ClusterView, operation: &Operation) -> bool {
+    pub fn can_list(&self, view: &ClusterView, operation: &Operation) -> bool {
         match (self, operation.vm()) {
             (Self::All, _) => true,
-            (_, Some(vm)) => self.sees(view, vm),
-            (Self::Only { user, .. }, None) => operation.requester.as_ref().is_some_and(|by| by.name == user.as_str()),
+            (_, Some(vm)) => self.can_see(view, vm),
+            (Self::Limited { user, .. }, None) => {
+                operation.requester.as_ref().is_some_and(|by| by.name == user.as_str())
+            }
         }
     }
 
     /// Whether the caller may follow an operation by its id. Anybody who asks for an image joins the pull of it.
-    pub fn follows(&self, view: &ClusterView, operation: &Operation) -> bool {
-        self.lists(view, operation)
+    pub fn can_watch(&self, view: &ClusterView, operation: &Operation) -> bool {
+        self.can_list(view, operation)
             || operation.task.image().is_some()
-            || operation.vm().is_some_and(|vm| self.sees_or_saw(view, vm))
+            || operation.vm().is_some_and(|vm| self.is_visible_or_removed(view, vm))
     }
 
     /// The cluster, to check a request against and to explain it: other VMs take their room, addresses and ports, but
     /// cannot be found by name or number, and messages do not name them.
-    pub fn told<'a>(&self, view: &'a ClusterView) -> Cow<'a, ClusterView> {
+    pub fn redacted_view<'a>(&self, view: &'a ClusterView) -> Cow<'a, ClusterView> {
         if !self.is_limited() {
             return Cow::Borrowed(view);
         }
         // Requests and audit records are many, and nobody is told of them here.
-        let mut told = ClusterView {
+        let mut redacted = ClusterView {
             revision: view.revision,
             config: view.config.clone(),
             vms: view.vms.clone(),
@@ -124,36 +126,36 @@ impl Scope {
             numbers: view.numbers.clone(),
             ..ClusterView::default()
         };
-        told.names.retain(|_, vm| self.sees(view, vm.value));
-        told.numbers.retain(|_, vm| self.sees(view, vm.value));
-        for vm in told.vms.values_mut() {
+        redacted.names.retain(|_, vm| self.can_see(view, vm.value));
+        redacted.numbers.retain(|_, vm| self.can_see(view, vm.value));
+        for vm in redacted.vms.values_mut() {
             vm.record = vm.record.take().and_then(|mut record| {
-                if !self.has(record.value.spec()) {
-                    record.value = nameless(record.value).ok()?;
+                if !self.contains(record.value.spec()) {
+                    record.value = redact_name(record.value).ok()?;
                 }
                 Some(record)
             });
         }
-        Cow::Owned(told)
+        Cow::Owned(redacted)
     }
 
     /// Checks the limits of the user before a VM gets this specification. If the VM takes more than before, the
     /// transaction also writes the record of the user: so of two such changes at once only one succeeds, and the other
     /// one is decided again.
-    pub fn charged(
+    pub fn charge_vm(
         &self,
         view: &ClusterView,
         vm: VmId,
-        wanted: &VmSpec,
+        requested: &VmSpec,
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
-        self.charge(view, vm, wanted, amounts_of(view, vm, wanted, 0), write)
+        self.charge(view, vm, requested, quota_usage(view, vm, requested, 0), write)
     }
 
     /// The same before a VM gets one more snapshot.
-    pub fn charged_snapshot(&self, view: &ClusterView, vm: VmId, write: Transaction) -> Result<Transaction, Rejection> {
+    pub fn charge_snapshot(&self, view: &ClusterView, vm: VmId, write: Transaction) -> Result<Transaction, Rejection> {
         match spec_of(view, vm) {
-            Some(spec) => self.charge(view, vm, spec, amounts_of(view, vm, spec, 1), write),
+            Some(spec) => self.charge(view, vm, spec, quota_usage(view, vm, spec, 1), write),
             None => Ok(write),
         }
     }
@@ -164,92 +166,98 @@ impl Scope {
             view,
             vm,
             spec,
-            amounts_of(view, vm, spec, 0).map(|amount| amount * count),
+            quota_usage(view, vm, spec, 0).map(|amount| amount * count),
             Transaction::new(),
         )
         .map(drop)
     }
 
     /// Refuses a user with a disk quota what takes space that the quota cannot count.
-    pub fn refuse_uncounted(&self, view: &ClusterView, what: &str) -> Result<(), Rejection> {
-        let Self::Only { user, .. } = self else { return Ok(()) };
-        let limits = view.users.get(user).and_then(|known| known.value.only.as_ref());
-        if limits.is_some_and(|limits| limits.most.disk_mb == 0) {
+    pub fn require_no_disk_quota(&self, view: &ClusterView, what: &str) -> Result<(), Rejection> {
+        let Self::Limited { user, .. } = self else {
+            return Ok(());
+        };
+        let limits = view.users.get(user).and_then(|stored| stored.value.only.as_ref());
+        if limits.is_some_and(|limits| limits.quota.disk_mb == 0) {
             return Ok(());
         }
         let message = format!("user {user} has a disk quota and therefore cannot {what}: ask an admin");
-        Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+        Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
     }
 
     fn charge(
         &self,
         view: &ClusterView,
         vm: VmId,
-        wanted: &VmSpec,
+        requested: &VmSpec,
         needs: [u64; 3],
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
-        let Self::Only { user, .. } = self else {
+        let Self::Limited { user, .. } = self else {
             return Ok(write);
         };
-        let known = view.users.get(user);
-        let known = known.filter(|known| Self::of(user, &known.value) == *self);
-        let Some((known, limits)) = known.and_then(|known| Some((known, known.value.only.as_ref()?))) else {
+        let stored = view.users.get(user);
+        let stored = stored.filter(|stored| Self::for_user(user, &stored.value) == *self);
+        let Some((stored, limits)) = stored.and_then(|stored| Some((stored, stored.value.only.as_ref()?))) else {
             let message = format!("user {user} was removed or changed during the request: log in again");
-            return Err(refusal(Code::Aborted, "USER_CHANGED", message));
+            return Err(rejection(Code::Aborted, "USER_CHANGED", message));
         };
-        refuse_privileges(user, limits, wanted, spec_of(view, vm))?;
-        refuse_foreign_label(view, user, wanted, spec_of(view, vm))?;
+        check_privileges(user, limits, requested, spec_of(view, vm))?;
+        check_foreign_labels(view, user, requested, spec_of(view, vm))?;
         let has_run = view.vms.get(&vm).is_some_and(|vm| vm.status.is_some());
-        if has_run && spec_of(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&wanted.own_volumes())) {
-            self.refuse_uncounted(view, "remove a disk from a VM, because the volume stays in its pool")?;
+        if has_run && spec_of(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&requested.own_volumes()))
+        {
+            self.require_no_disk_quota(view, "remove a disk from a VM, because the volume stays in its pool")?;
         }
         let (mut used, mut had) = ([0_u64; 3], [0_u64; 3]);
-        let is_counted = |record: &&VmRecord| !record.is_deleted() && self.has(record.spec());
+        let is_counted = |record: &&VmRecord| !record.is_deleted() && self.contains(record.spec());
         for record in view.vm_records().filter(is_counted) {
-            let takes = amounts_of(view, record.id(), record.spec(), 0);
+            let takes = quota_usage(view, record.id(), record.spec(), 0);
             used = [0, 1, 2].map(|kind| used[kind] + takes[kind]);
             if record.id() == vm {
                 had = takes;
             }
         }
-        let most = limits.most;
+        let quota = limits.quota;
         let mut takes_more = false;
-        for (kind, (what, unit, most)) in [
-            ("VM", "", most.vms),
-            ("memory", " MB", most.memory_mb),
-            ("disk", " MB", most.disk_mb),
+        for (kind, (what, unit, quota)) in [
+            ("VM", "", quota.vms),
+            ("memory", " MB", quota.memory_mb),
+            ("disk", " MB", quota.disk_mb),
         ]
         .into_iter()
         .enumerate()
         {
             let (used, more) = (used[kind], needs[kind].saturating_sub(had[kind]));
-            let is_limited = most > 0 && more > 0;
-            if is_limited && used + more > most {
+            let is_limited = quota > 0 && more > 0;
+            if is_limited && used + more > quota {
                 let message = format!(
-                    "{what} quota exceeded for user {user}: limit {most}{unit}, {used}{unit} in \
+                    "{what} quota exceeded for user {user}: limit {quota}{unit}, {used}{unit} in \
                      use, {more}{unit} more requested. Free up resources, or ask an admin to \
                      raise the quota"
                 );
-                return Err(refusal(Code::ResourceExhausted, "QUOTA_EXCEEDED", message));
+                return Err(rejection(Code::ResourceExhausted, "QUOTA_EXCEEDED", message));
             }
             takes_more |= is_limited;
         }
         Ok(match takes_more {
             true => write
-                .expect(Key::User(user.clone()), known.revision)
-                .put(Entry::User(user.clone(), known.value.clone())),
+                .expect(Key::User(user.clone()), stored.revision)
+                .put(Entry::User(user.clone(), stored.value.clone())),
             false => write,
         })
     }
 }
 
-/// Finds a VM that a specification refers to, in a view from [`Scope::told`]. A rule about a VM binds that one too, so
+/// Finds a VM that a specification refers to, in a view from [`Scope::redacted_view`]. A rule about a VM binds that one too, so
 /// knowing the id of a hidden VM is not enough. References that the specification had `before` stay valid.
-pub fn find_referenced(told: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
-    let is_hidden = |vm: VmId| told.vm_name(vm) == OTHER && told.names.values().all(|named| named.value != vm);
-    let is_had = |vm: &VmId| before.is_some_and(|before| before.referenced_vms().contains(vm));
-    told.find(reference).filter(|vm| !is_hidden(*vm) || is_had(vm))
+pub fn find_referenced(redacted: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
+    let is_hidden =
+        |vm: VmId| redacted.vm_name(vm) == REDACTED_NAME && redacted.names.values().all(|named| named.value != vm);
+    let was_referenced = |vm: &VmId| before.is_some_and(|before| before.referenced_vms().contains(vm));
+    redacted
+        .find_vm(reference)
+        .filter(|vm| !is_hidden(*vm) || was_referenced(vm))
 }
 
 fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
@@ -257,14 +265,14 @@ fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
 }
 
 /// Refuses what would take something from other users, unless the VM has it already.
-fn refuse_privileges(
+fn check_privileges(
     user: &UserName,
-    limits: &Limits,
-    wanted: &VmSpec,
+    limits: &UserScope,
+    requested: &VmSpec,
     before: Option<&VmSpec>,
 ) -> Result<(), Rejection> {
     let (allowed, had) = (limits.network_names(), before.map_or(&[][..], |before| &before.nics));
-    let foreign = wanted.nics.iter().find(|nic| {
+    let foreign = requested.nics.iter().find(|nic| {
         let is_foreign = matches!(&nic.network, NicNetwork::Named(name) if !allowed.contains(&name.as_str()));
         is_foreign && had.iter().all(|had| had.network != nic.network)
     });
@@ -275,33 +283,37 @@ fn refuse_privileges(
             nic.network,
             allowed.join(", ")
         ),
-        None if wanted.priority > highest => {
+        None if requested.priority > highest => {
             format!("user {user} is not allowed to raise the priority of a VM above {highest}")
         }
         None => return Ok(()),
     };
-    Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+    Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
 }
 
 /// Refuses a new label that would charge the VM to another user, and show it to them as their own.
-fn refuse_foreign_label(
+fn check_foreign_labels(
     view: &ClusterView,
     user: &UserName,
-    wanted: &VmSpec,
+    requested: &VmSpec,
     before: Option<&VmSpec>,
 ) -> Result<(), Rejection> {
-    let scopes = view.users.iter().map(|(name, known)| (name, known.value.only.as_ref()));
+    let scopes = view
+        .users
+        .iter()
+        .map(|(name, stored)| (name, stored.value.only.as_ref()));
     let labels = scopes.filter_map(|(name, limits)| Some((name, (&limits?.key, &limits?.value))));
     let own = labels.clone().find(|(name, _)| *name == user).map(|(_, label)| label);
     let has = |spec: &VmSpec, (key, value): (&LabelKey, &LabelValue)| spec.labels.get(key) == Some(value);
-    let is_taken = |label: &_| Some(*label) != own && has(wanted, *label) && !before.is_some_and(|it| has(it, *label));
+    let is_taken =
+        |label: &_| Some(*label) != own && has(requested, *label) && !before.is_some_and(|it| has(it, *label));
     match labels.map(|(_, label)| label).find(is_taken) {
         Some((key, value)) => {
             let message = format!(
                 "the label {key}={value} assigns the VM to another user, which requires the admin \
                  role"
             );
-            Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+            Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
         }
         None => Ok(()),
     }
@@ -309,10 +321,10 @@ fn refuse_foreign_label(
 
 /// What a VM takes with this specification: VMs, MB of memory, and MB of disks. A running VM has its memory until its next
 /// start, and a snapshot can grow as large as the disks.
-fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
+fn quota_usage(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
-    let being_taken = snapshots::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
-    let stored = snapshots::of(view, vm);
+    let being_taken = snapshots::disk_jobs(view, vm).filter(|(_, work)| matches!(work, DiskTask::Snapshot { .. }));
+    let stored = snapshots::restore_points(view, vm);
     let sealed: BTreeSet<_> = snapshots::restorable_snapshots(&stored)
         .map(|snapshot| snapshot.job)
         .collect();
@@ -321,12 +333,12 @@ fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -
     [1, spec.memory_mb.max(running_mb), disks_mb * (1 + snapshots)]
 }
 
-fn nameless(record: VmRecord) -> Result<VmRecord, Invalid> {
-    let name = VmName::new(OTHER)?;
+fn redact_name(record: VmRecord) -> Result<VmRecord, ValidationError> {
+    let name = VmName::new(REDACTED_NAME)?;
     let spec = record.spec().edit(|fields| fields.name = name)?;
-    VmRecord::from_parts(VmRecordParts {
+    VmRecord::from_fields(VmRecordFields {
         spec,
-        ..VmRecordParts::from(record)
+        ..VmRecordFields::from(record)
     })
 }
 

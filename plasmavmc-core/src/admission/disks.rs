@@ -8,33 +8,33 @@ use super::AdmissionError;
 use crate::view::ClusterView;
 
 /// Refuses a specification that disks which exist cannot meet as they are.
-pub fn refuse_other_content(view: &ClusterView, id: VmId, spec: &VmSpec) -> Result<(), AdmissionError> {
+pub fn check_existing_disks(view: &ClusterView, id: VmId, spec: &VmSpec) -> Result<(), AdmissionError> {
     let Some((vm, record)) = view.vms.get(&id).and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
         return Ok(());
     };
-    let made = vm.status.as_ref().map(|status| &status.value.volumes);
+    let created = vm.status.as_ref().map(|status| &status.value.volumes);
     let none = BTreeSet::new();
-    let (old, made) = (record.value.spec(), made.unwrap_or(&none));
-    refuse_shrunk(old, spec, made)?;
-    refuse_other_format(old, spec, made)?;
-    refuse_other_image(old, spec, made)
+    let (old, created) = (record.value.spec(), created.unwrap_or(&none));
+    check_not_shrunk(old, spec, created)?;
+    check_same_format(old, spec, created)?;
+    check_same_image(old, spec, created)
 }
 
 /// Shrinking a volume destroys what the guest has at its end. One that was not created yet can have any size, and the
 /// size of other files is not ours to change: the specification only has to state it.
-fn refuse_shrunk(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
+fn check_not_shrunk(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
     for (index, disk) in new.disks.iter().enumerate() {
         // Also while the disk is read-only: it may become writable again.
-        if !made.iter().any(|volume| volume.is_at(&disk.location)) {
+        if !created.iter().any(|volume| volume.is_at(&disk.location)) {
             continue;
         }
-        let known = old.disks.iter().find(|known| known.location == disk.location);
-        if let Some(known) = known.filter(|known| known.size_mb > disk.size_mb) {
+        let existing = old.disks.iter().find(|existing| existing.location == disk.location);
+        if let Some(existing) = existing.filter(|existing| existing.size_mb > disk.size_mb) {
             return Err(AdmissionError::Field {
                 field: format!("disks[{index}].size_mb"),
                 problem: format!(
                     "is {}, but disk {} is already {} MiB: disks cannot shrink",
-                    disk.size_mb, known.name, known.size_mb
+                    disk.size_mb, existing.name, existing.size_mb
                 ),
             });
         }
@@ -42,10 +42,11 @@ fn refuse_shrunk(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<
     Ok(())
 }
 
-fn refuse_other_format(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
+fn check_same_format(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
     let is_changed = |disk: &Disk| {
-        let known = old.disks.iter().find(|known| known.location == disk.location);
-        made.iter().any(|volume| volume.is_at(&disk.location)) && known.is_some_and(|known| known.format != disk.format)
+        let existing = old.disks.iter().find(|existing| existing.location == disk.location);
+        created.iter().any(|volume| volume.is_at(&disk.location))
+            && existing.is_some_and(|existing| existing.format != disk.format)
     };
     match new.disks.iter().position(is_changed) {
         None => Ok(()),
@@ -57,12 +58,12 @@ fn refuse_other_format(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> R
 }
 
 /// A disk that exists has the content of the image that it was made from. With another one, the VM would not start.
-fn refuse_other_image(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
+fn check_same_image(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
     for (index, disk) in new.disks.iter().enumerate() {
-        let is_made = disk.own_volume().is_some_and(|volume| made.contains(&volume));
-        let known = old.disks.iter().find(|known| known.location == disk.location);
-        let is_other = |known: &&Disk| known.image != disk.image && known.backing != disk.backing;
-        let Some(known) = known.filter(|known| is_made && is_other(known)) else {
+        let is_created = disk.own_volume().is_some_and(|volume| created.contains(&volume));
+        let existing = old.disks.iter().find(|existing| existing.location == disk.location);
+        let is_other = |existing: &&Disk| existing.image != disk.image && existing.backing != disk.backing;
+        let Some(existing) = existing.filter(|existing| is_created && is_other(existing)) else {
             continue;
         };
         let name = |disk: &Disk| disk.image.as_ref().map_or("none".to_owned(), ToString::to_string);
@@ -72,8 +73,8 @@ fn refuse_other_image(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Re
                 "is {}, but disk {} was already created from {}: add a new disk with a different \
                  volume instead",
                 name(disk),
-                known.name,
-                name(known)
+                existing.name,
+                name(existing)
             ),
         });
     }

@@ -9,27 +9,27 @@ use crate::view::ClusterView;
 use crate::vms::lifecycle::Rejection;
 
 /// Refuses a VM that the user would not see, and what has no known owner: files in pools, and disks of deleted VMs.
-pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {
-    let Scope::Only { key, value, .. } = scope else {
+pub fn check_scope(scope: &Scope, requested: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {
+    let Scope::Limited { key, value, .. } = scope else {
         return Ok(());
     };
-    if !scope.has(wanted) {
+    if !scope.contains(requested) {
         return Err(AdmissionError::Field {
             field: format!("labels.{key}"),
             problem: format!("must be {value}: you are limited to VMs with this label"),
         });
     }
-    let known = before.map(pool_files).unwrap_or_default();
-    if pool_files(wanted).iter().any(|file| !known.contains(file)) {
+    let existing = before.map(pool_files).unwrap_or_default();
+    if pool_files(requested).iter().any(|file| !existing.contains(file)) {
         return Err(Rejection::needs_full_view("attach a pool file that is not a cluster image").into());
     }
     let had = before.map_or(&[][..], |before| before.disks.as_slice());
-    let mut kept = wanted.disks.iter().filter(|disk| disk.kept_from.is_some());
-    let is_had = |disk: &Disk| {
+    let mut kept = requested.disks.iter().filter(|disk| disk.kept_from.is_some());
+    let was_attached = |disk: &Disk| {
         let mut had = had.iter();
         had.any(|had| (had.kept_from, &had.location) == (disk.kept_from, &disk.location))
     };
-    match kept.all(is_had) {
+    match kept.all(was_attached) {
         true => Ok(()),
         false => Err(Rejection::needs_full_view("attach the disks of a deleted VM").into()),
     }
@@ -56,13 +56,13 @@ fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
 }
 
 /// Refuses a name that another VM has. Only those who see that VM are told to change or delete it.
-pub fn refuse_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), AdmissionError> {
+pub fn check_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), AdmissionError> {
     match view.names.get(name).filter(|owner| owner.value != vm) {
         None if planned_vms(view).any(|(other, planned, _)| other != vm && planned == name.as_str()) => {
             Err(Rejection::name_hidden(name.to_string()).into())
         }
         None => Ok(()),
-        Some(owner) if scope.sees(view, owner.value) => Err(Rejection::name_taken(name.to_string()).into()),
+        Some(owner) if scope.can_see(view, owner.value) => Err(Rejection::name_taken(name.to_string()).into()),
         Some(_) => Err(Rejection::name_hidden(name.to_string()).into()),
     }
 }

@@ -2,30 +2,30 @@
 //! and the plan of an environment all use these rules.
 //!
 //! ```text
-//!   reach     what only an admin may give a VM
+//!   host_access  what only an admin may give a VM
 //!   limited   the rules for users who see only the VMs with one label
 //!   disks     which changes an existing disk allows
 //! ```
 //! `visible` is the part of the view that the caller may see. Errors must name nothing outside of it.
 
 mod disks;
+mod host_access;
 mod limited;
-mod reach;
+pub mod references;
 pub mod subnets;
-pub mod unknown;
 
-pub(crate) use disks::refuse_other_content;
-pub use limited::refuse_name;
-use plasmavmc_types::{Affinity, Checks, Invalid, Role, VmId, VmNumber, VmRecord, VmSpec};
+pub(crate) use disks::check_existing_disks;
+pub use limited::check_name;
+use plasmavmc_types::{Affinity, Role, ValidationError, Validator, VmId, VmNumber, VmRecord, VmSpec};
 
 use crate::access::scope::Scope;
-use crate::admission::unknown::unknown_places;
+use crate::admission::references::unknown_resources;
 use crate::code::Code;
 use crate::failover::ha;
 use crate::migration;
 use crate::networks::addresses::with_addresses;
 use crate::networks::{addresses, exposed};
-use crate::placement::too_large;
+use crate::placement::check_size;
 use crate::replicas::record;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
@@ -34,7 +34,7 @@ use crate::vms::lifecycle::Rejection;
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
     #[error(transparent)]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] ValidationError),
     #[error("{field} {problem}")]
     Field { field: String, problem: String },
     #[error(transparent)]
@@ -43,10 +43,10 @@ pub enum AdmissionError {
 
 impl AdmissionError {
     /// Adds a mistake in a field to `checks`, so that all are reported together. Returns any other error.
-    pub fn collect(self, checks: &mut Checks, object: &str) -> Result<(), Self> {
+    pub fn collect(self, checks: &mut Validator, object: &str) -> Result<(), Self> {
         match self {
             Self::Invalid(invalid) => drop(checks.take::<()>(object, Err(invalid))),
-            Self::Field { field, problem } => checks.refuse(format!("{object}.{field}"), problem),
+            Self::Field { field, problem } => checks.reject(format!("{object}.{field}"), problem),
             Self::Rejected(_) => return Err(self),
         }
         Ok(())
@@ -54,7 +54,7 @@ impl AdmissionError {
 }
 
 impl Rejection {
-    fn plain(code: Code, reason: &'static str, message: String) -> Self {
+    fn basic(code: Code, reason: &'static str, message: String) -> Self {
         Self {
             code,
             reason,
@@ -65,7 +65,7 @@ impl Rejection {
     }
 
     pub fn needs_admin(action: String) -> Self {
-        Self::plain(
+        Self::basic(
             Code::PermissionDenied,
             "NEEDS_ADMIN",
             format!("only an admin can {action}: ask an admin, or run this as root on a host"),
@@ -73,7 +73,7 @@ impl Rejection {
     }
 
     pub fn needs_full_view(action: &str) -> Self {
-        Self::plain(
+        Self::basic(
             Code::PermissionDenied,
             "NEEDS_FULL_VIEW",
             format!("only users with access to all VMs can {action}: ask an admin"),
@@ -81,7 +81,7 @@ impl Rejection {
     }
 
     fn name_taken(name: String) -> Self {
-        Self::plain(
+        Self::basic(
             Code::AlreadyExists,
             "NAME_TAKEN",
             format!("VM {name} already exists: update it, delete it, or choose another name"),
@@ -89,7 +89,7 @@ impl Rejection {
     }
 
     pub(crate) fn name_hidden(name: String) -> Self {
-        Self::plain(
+        Self::basic(
             Code::AlreadyExists,
             "NAME_TAKEN",
             format!("the name {name} is already in use: choose another one"),
@@ -102,33 +102,33 @@ impl Rejection {
         );
         Self {
             details: vec![("generation", current.to_string())],
-            ..Self::plain(Code::Aborted, "STALE_GENERATION", message)
+            ..Self::basic(Code::Aborted, "STALE_GENERATION", message)
         }
     }
 }
 
 /// A parsed request for a new VM.
 pub struct NewVm {
-    pub spec: Result<VmSpec, Invalid>,
+    pub spec: Result<VmSpec, ValidationError>,
     pub number: Option<VmNumber>,
     /// The cluster chooses the number of replicas.
     pub has_default_replicas: bool,
     /// So many free addresses are left to concurrent requests.
     pub skipped_addresses: usize,
     /// The mistakes in the other fields of the request.
-    pub checks: Checks,
+    pub checks: Validator,
 }
 
 /// The admission rules for one caller.
 #[derive(Debug, Clone, Copy)]
-pub struct Admitter<'a> {
+pub struct AdmissionControl<'a> {
     pub scope: &'a Scope,
     pub role: Role,
     /// How many members of the store vote.
     pub voters: usize,
 }
 
-impl Admitter<'_> {
+impl AdmissionControl<'_> {
     /// Returns the complete spec of a new VM, its requested number, and the transaction that charges the quota.
     pub fn create(
         &self,
@@ -150,19 +150,19 @@ impl Admitter<'_> {
         match &spec {
             Ok(spec) => self
                 .problems(visible, spec, None)
-                .for_each(|(field, problem)| checks.refuse(field, problem)),
+                .for_each(|(field, problem)| checks.reject(field, problem)),
             Err(invalid) => invalid
                 .problems()
                 .iter()
-                .for_each(|it| checks.refuse(&it.field, &it.problem)),
+                .for_each(|it| checks.reject(&it.field, &it.problem)),
         }
         let spec = checks.finish(spec)??;
         self.authorize(&spec, None)?;
-        let charge = self.scope.charged(view, vm, &spec, Transaction::new())?;
+        let charge = self.scope.charge_vm(view, vm, &spec, Transaction::new())?;
         if let Some(number) = new.number.filter(|number| view.numbers.contains_key(number)) {
             let message =
                 format!("vmid {number} is already in use: choose another, or omit it to assign one automatically");
-            return Err(Rejection::plain(Code::AlreadyExists, "VMID_TAKEN", message).into());
+            return Err(Rejection::basic(Code::AlreadyExists, "VMID_TAKEN", message).into());
         }
         Ok((spec, new.number, charge))
     }
@@ -177,12 +177,12 @@ impl Admitter<'_> {
     ) -> Result<VmSpec, AdmissionError> {
         let spec = self.complete_update(visible, current, requested)?;
         if let Some(vm) = view.vms.get(&current.id()) {
-            addresses::refuse_change(vm, &spec)?;
-            migration::refuse_change(vm, &spec)?;
+            addresses::check_address_change(vm, &spec)?;
+            migration::check_spec_change(vm, &spec)?;
         }
-        refuse_other_content(view, current.id(), &spec)?;
+        check_existing_disks(view, current.id(), &spec)?;
         self.authorize(&spec, Some(current.spec()))?;
-        refuse_name(self.scope, view, current.id(), &spec.name)?;
+        check_name(self.scope, view, current.id(), &spec.name)?;
         Ok(spec)
     }
 
@@ -200,7 +200,7 @@ impl Admitter<'_> {
         current.with_spec(spec.clone())?;
         // A VM that needs new disks is refused for that, or recreated.
         let not_now =
-            record::refuse_change(visible, id, &spec).filter(|_| refuse_other_content(visible, id, &spec).is_ok());
+            record::check_disk_change(visible, id, &spec).filter(|_| check_existing_disks(visible, id, &spec).is_ok());
         let first = self
             .problems(visible, &spec, Some(old))
             .chain(not_now.map(|problem| ("disks".to_owned(), problem)))
@@ -211,8 +211,8 @@ impl Admitter<'_> {
     }
 
     pub(crate) fn authorize(&self, spec: &VmSpec, old: Option<&VmSpec>) -> Result<(), AdmissionError> {
-        reach::refuse_reach(self.role, spec, old)?;
-        limited::refuse_escape(self.scope, spec, old)
+        host_access::check_host_access(self.role, spec, old)?;
+        limited::check_scope(self.scope, spec, old)
     }
 
     /// The fields that the cluster cannot satisfy, with the reason.
@@ -228,15 +228,17 @@ impl Admitter<'_> {
                 || old.nics != spec.nics
                 || old.affinity.hosts != spec.affinity.hosts
         });
-        let no_ha = affects_ha.then(|| ha::refusal(view, spec, self.voters)).flatten();
+        let no_ha = affects_ha
+            .then(|| ha::check_requirements(view, spec, self.voters))
+            .flatten();
         let no_ha = no_ha.map(|obstacle| {
             (
                 "ha".to_owned(),
                 format!("is on, but the VM cannot fail over: {obstacle}"),
             )
         });
-        let no_replicas = record::refusal(view, spec).map(|problem| ("copies".to_owned(), problem));
-        unknown_names(view, spec, old)
+        let no_replicas = record::check_spec(view, spec).map(|problem| ("replicas".to_owned(), problem));
+        resource_problems(view, spec, old)
             .into_iter()
             .chain(no_ha)
             .chain(no_replicas)
@@ -245,27 +247,27 @@ impl Admitter<'_> {
 
 /// Fields that name something that does not exist, or ask for a port or a size that the VM cannot have. What was there
 /// before is accepted.
-fn unknown_names(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
-    let mut problems = unknown_hosts(view, wanted, before);
-    problems.extend(unknown_places(view, wanted, before));
-    problems.extend(exposed::refusals(view, wanted, before));
-    problems.extend(too_large(view, wanted, before));
+fn resource_problems(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+    let mut problems = unknown_hosts(view, requested, before);
+    problems.extend(unknown_resources(view, requested, before));
+    problems.extend(exposed::check_ports(view, requested, before));
+    problems.extend(check_size(view, requested, before));
     problems
 }
 
 /// Hosts that do not exist. A VM that requires one would wait forever, and a VM that prefers one was meant to be on
 /// another.
-fn unknown_hosts(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+fn unknown_hosts(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
     let none = Affinity::default();
-    let (before, wanted) = (before.map_or(&none, |before| &before.affinity), &wanted.affinity);
+    let (before, requested) = (before.map_or(&none, |before| &before.affinity), &requested.affinity);
     let lists = [
-        ("hosts", &before.hosts, &wanted.hosts),
-        ("prefer_hosts", &before.prefer_hosts, &wanted.prefer_hosts),
+        ("hosts", &before.hosts, &requested.hosts),
+        ("prefer_hosts", &before.prefer_hosts, &requested.prefer_hosts),
     ];
     let mut problems = Vec::new();
-    for (field, known, hosts) in lists {
+    for (field, existing, hosts) in lists {
         for (index, host) in hosts.iter().enumerate() {
-            if !known.contains(host) && view.host_named(host.as_str()).is_none() {
+            if !existing.contains(host) && view.host_named(host.as_str()).is_none() {
                 let problem = format!("refers to host {host}, which does not exist");
                 problems.push((format!("affinity.{field}[{index}]"), problem));
             }
@@ -276,7 +278,10 @@ fn unknown_hosts(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -
 
 /// Clients do not see the hash of the password, so an update that leaves it out keeps it.
 fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
-    let hash = old.cloud_init.as_ref().and_then(|known| known.password_hash.clone());
+    let hash = old
+        .cloud_init
+        .as_ref()
+        .and_then(|existing| existing.password_hash.clone());
     let kept = spec.edit(|fields| {
         if let Some(cloud_init) = &mut fields.cloud_init {
             cloud_init.password_hash = cloud_init.password_hash.take().or(hash);
@@ -286,7 +291,7 @@ fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, AdmissionError> 
 }
 
 /// Refuses to change a deleted VM, or one that is not at the expected generation. 0 accepts any generation.
-pub fn refuse_stale(record: &VmRecord, asked: u64) -> Result<(), AdmissionError> {
+pub fn check_generation(record: &VmRecord, expected: u64) -> Result<(), AdmissionError> {
     if record.is_deleted() {
         return Err(AdmissionError::Rejected(Rejection {
             code: Code::FailedPrecondition,
@@ -297,8 +302,8 @@ pub fn refuse_stale(record: &VmRecord, asked: u64) -> Result<(), AdmissionError>
         }));
     }
     let now = record.generation().get();
-    if asked != 0 && asked != now {
-        return Err(Rejection::stale_generation(asked, now).into());
+    if expected != 0 && expected != now {
+        return Err(Rejection::stale_generation(expected, now).into());
     }
     Ok(())
 }

@@ -4,27 +4,27 @@ use core::net::{Ipv4Addr, SocketAddrV4};
 use std::collections::BTreeSet;
 
 use ipnet::Ipv4Net;
-use plasmavmc_types::{HostName, HostRecord, Invalid, Network, NetworkKind, Private, ShortName, VlanId};
+use plasmavmc_types::{HostName, HostRecord, Network, NetworkKind, PrivateNetwork, ShortName, ValidationError, VlanId};
 
 use crate::admission::AdmissionError;
 use crate::view::ClusterView;
 
 /// Refuses a new network that would be in the way of something else.
-pub fn refuse_conflict(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
-    refuse_unknown_hosts(view, network, None)?;
-    refuse_overlap(view, network)?;
-    refuse_same_vlan(view, network)
+pub fn check_conflicts(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
+    check_hosts_exist(view, network, None)?;
+    check_overlap(view, network)?;
+    check_vlan_free(view, network)
 }
 
 /// A number and a subnet that no other private network has.
-pub fn free_private(view: &ClusterView) -> Result<Private, Invalid> {
-    let privates: Vec<&Private> = privates(view).map(|(_, private)| private).collect();
+pub fn allocate_private_network(view: &ClusterView) -> Result<PrivateNetwork, ValidationError> {
+    let privates: Vec<&PrivateNetwork> = private_networks(view).map(|(_, private)| private).collect();
     let number = (1..).find(|number| privates.iter().all(|private| private.number != *number));
     let overlaps = |subnet: &Ipv4Net| privates.iter().any(|private| overlap(&private.subnet, subnet));
     let mut subnets = (1..=u8::MAX).filter_map(|third| Ipv4Net::new([10, 90, third, 0].into(), 24).ok());
     match number.zip(subnets.find(|subnet| !overlaps(subnet))) {
-        Some((number, subnet)) => Private::new(number, subnet, true),
-        None => Err(Invalid::whole(
+        Some((number, subnet)) => PrivateNetwork::new(number, subnet, true),
+        None => Err(ValidationError::new(
             "subnet",
             "cannot be assigned automatically: all subnets from 10.90.1.0/24 to 10.90.255.0/24 \
              are in use",
@@ -32,7 +32,7 @@ pub fn free_private(view: &ClusterView) -> Result<Private, Invalid> {
     }
 }
 
-fn privates(view: &ClusterView) -> impl Iterator<Item = (&ShortName, &Private)> {
+fn private_networks(view: &ClusterView) -> impl Iterator<Item = (&ShortName, &PrivateNetwork)> {
     let networks = view.networks.iter();
     networks.filter_map(|(name, network)| Some((name, network.value.private()?)))
 }
@@ -41,7 +41,7 @@ fn overlap(one: &Ipv4Net, other: &Ipv4Net) -> bool {
     one.contains(other) || other.contains(one)
 }
 
-fn refuse_overlap(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
+fn check_overlap(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
     let Some(private) = network.private() else {
         return Ok(());
     };
@@ -60,7 +60,7 @@ fn refuse_overlap(view: &ClusterView, network: &Network) -> Result<(), Admission
             ),
         });
     }
-    match privates(view).find(|(_, other)| overlap(&other.subnet, &private.subnet)) {
+    match private_networks(view).find(|(_, other)| overlap(&other.subnet, &private.subnet)) {
         None => Ok(()),
         Some((other, known)) => Err(AdmissionError::Field {
             field: "subnet".to_owned(),
@@ -73,7 +73,7 @@ fn refuse_overlap(view: &ClusterView, network: &Network) -> Result<(), Admission
 }
 
 /// Each host has one bridge for a VLAN, so two networks would be the same one.
-fn refuse_same_vlan(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
+fn check_vlan_free(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
     let vlan_of = |network: &Network| -> Option<VlanId> {
         match &network.kind {
             NetworkKind::Lan(lan) => lan.vlan,
@@ -96,7 +96,7 @@ fn refuse_same_vlan(view: &ClusterView, network: &Network) -> Result<(), Admissi
 }
 
 /// A misspelt host would get the default bridge, which may be another network there.
-pub fn refuse_unknown_hosts(
+pub fn check_hosts_exist(
     view: &ClusterView,
     network: &Network,
     before: Option<&Network>,

@@ -7,12 +7,12 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, Disk, DiskWork, HostId, LastBackup, Operation, OperationId,
-    RepositoryWork, ShortName, Task, VmId, VmName, VmRecord,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, Disk, DiskTask, HostId, LastBackup, Operation, OperationId,
+    RepositoryTask, ShortName, Task, VmId, VmName, VmRecord,
 };
 
-use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
-use crate::snapshots::{self, AtHome};
+use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
+use crate::snapshots::{self, VmDisks};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
@@ -28,50 +28,53 @@ const WEEK_MS: u64 = 7 * DAY_MS;
 /// In so many weeks, the weekly check reads all data.
 pub const CHECK_PARTS: u32 = 13;
 /// The part of the time in which a backup reads while guests use their disks.
-const USUAL_PERCENT: u32 = 5;
+const DEFAULT_READ_PERCENT: u32 = 5;
 /// However busy the guests keep the storage, the backup has to end.
-const SLOWEST_BLOCK: Duration = Duration::from_millis(500);
+const MAX_BLOCK_TIME: Duration = Duration::from_millis(500);
 
 /// A backup may be this much older than the interval of its plan, or twice as old if the interval is shorter.
 const GRACE_MS: u64 = 6 * 3_600_000;
 
 /// Whoever protects such a VM, or removes its label, keeps it as an ordinary one.
-fn is_marked(record: &VmRecord, label: &str) -> bool {
+fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
     let spec = record.spec();
-    record.was_made_temporary() && !spec.protected && spec.labels.keys().any(|key| key.as_str() == label)
+    record.was_made_temporary() && !spec.deletion_protection && spec.labels.keys().any(|key| key.as_str() == label)
 }
 
 /// Whether a VM only shows what is in a backup.
 pub fn is_temporary(record: &VmRecord) -> bool {
-    is_marked(record, TEST_LABEL) || is_marked(record, OPEN_LABEL)
+    has_temporary_label(record, TEST_LABEL) || has_temporary_label(record, OPEN_LABEL)
 }
 
 /// Whether a VM has data of its own.
-pub fn is_worth_saving(record: &VmRecord) -> bool {
+pub fn has_data_to_back_up(record: &VmRecord) -> bool {
     !record.is_deleted() && !is_temporary(record) && !record.spec().own_volumes().is_empty()
 }
 
 /// The temporary VMs that this host has to delete.
 pub fn expired_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
-    let is_here = |record: &&VmRecord| view.vms.get(&record.id()).is_some_and(|vm| vm.concerns(host));
+    let is_here = |record: &&VmRecord| view.vms.get(&record.id()).is_some_and(|vm| vm.involves_host(host));
     let expired = view.vm_records().filter(|record| is_expired(view, record, now_ms));
     expired.filter(is_here).map(VmRecord::id).collect()
 }
 
 fn is_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
     let job = OperationId::from_uuid(record.id().as_uuid());
-    let has_ended = view.operations.get(&job).is_none_or(|job| job.value.is_ended());
+    let has_ended = view.operations.get(&job).is_none_or(|job| job.value.is_finished());
     let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
-    !record.is_deleted() && (has_ended && is_marked(record, TEST_LABEL) || is_old && is_marked(record, OPEN_LABEL))
+    !record.is_deleted()
+        && (has_ended && has_temporary_label(record, TEST_LABEL) || is_old && has_temporary_label(record, OPEN_LABEL))
 }
 
 /// What should have been deleted a while ago, whatever the cause.
-fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
-    let earlier_ms = now_ms.saturating_sub(LONG_MS);
+fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
+    let earlier_ms = now_ms.saturating_sub(LONG_DELAY_MS);
     let leftover = |record: &VmRecord| {
         let (vm, name) = (record.id(), &record.spec().name);
         let test = view.operations.get(&OperationId::from_uuid(vm.as_uuid()));
-        let replaced = snapshots::of(view, vm).replaced.filter(|_| !record.is_deleted());
+        let replaced = snapshots::restore_points(view, vm)
+            .replaced
+            .filter(|_| !record.is_deleted());
         let text =
             if is_expired(view, record, earlier_ms) && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms) {
                 format!(
@@ -90,7 +93,7 @@ fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             format!("leftover {vm}"),
             Problem {
                 text,
-                after_ms: SHORT_MS,
+                delay_ms: SHORT_DELAY_MS,
             },
         ))
     };
@@ -99,7 +102,7 @@ fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
 
 /// The plans of a VM, with their names. Each makes and keeps its own backups.
 pub fn plans_of<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortName, &'a BackupPlan)> {
-    let is_saved = is_worth_saving(record);
+    let is_saved = has_data_to_back_up(record);
     let plans = view.backup_plans.iter().map(|(name, plan)| (name, &plan.value));
     plans
         .filter(|(_, plan)| is_saved && plan.covers(record.id(), record.spec()))
@@ -149,21 +152,21 @@ pub fn follow_rename(view: &ClusterView, record: &VmRecord, new_name: &VmName, m
 
 /// When the latest backup of a plan became due. `utc_offset_s` is that of its time zone.
 fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
-    let every_ms = i128::from(plan.every_s.get()) * 1000;
+    let interval_ms = i128::from(plan.every_s.get()) * 1000;
     let at_ms = (i128::from(plan.at_s) - i128::from(utc_offset_s)) * 1000;
-    let since_ms = i128::from(now_ms) - (i128::from(now_ms) - at_ms).rem_euclid(every_ms);
+    let since_ms = i128::from(now_ms) - (i128::from(now_ms) - at_ms).rem_euclid(interval_ms);
     u64::try_from(since_ms).unwrap_or(0)
 }
 
 /// When a plan has made its last backup of a VM. A time in the future comes from a clock that was wrong, and must not stop
 /// backups until then.
-fn last_of_plan_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
+fn last_backup_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
     let last_ms = state.planned_at_ms.get(plan).copied();
     last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + GRACE_MS)
 }
 
 fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
-    let is_done = last_of_plan_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
+    let is_done = last_backup_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
     let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_MS;
     !is_done && !state.failure.as_ref().is_some_and(waits)
 }
@@ -172,24 +175,29 @@ fn is_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
     let (Some(every_s), Some(last)) = (plan.test_every_s, &state.last) else {
         return false;
     };
-    let every_ms = every_s.get().saturating_mul(1000);
+    let interval_ms = every_s.get().saturating_mul(1000);
     let has_passed = |at_ms: u64, wait_ms: u64| now_ms.abs_diff(at_ms) >= wait_ms;
     match (&state.test_failure, &state.booted) {
-        (Some(failure), _) => has_passed(failure.at_ms, every_ms.min(DAY_MS)),
-        (None, Some(booted)) => booted.id != last.id && has_passed(booted.tested_at_ms, every_ms),
+        (Some(failure), _) => has_passed(failure.at_ms, interval_ms.min(DAY_MS)),
+        (None, Some(booted)) => booted.id != last.id && has_passed(booted.tested_at_ms, interval_ms),
         (None, None) => true,
     }
 }
 
 /// The next job that plans want from this host: the backup that is oldest, and tests only when no backup is due.
 /// `utc_offset_s` gives the current offset of a time zone.
-pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(&str) -> i32) -> Option<Task> {
+pub fn next_due_task(
+    view: &ClusterView,
+    host: HostId,
+    now_ms: u64,
+    utc_offset_s: impl Fn(&str) -> i32,
+) -> Option<Task> {
     let open = view.unfinished_operations();
     let is_planned = |task: &Task| {
         matches!(
             task,
             Task::Disks {
-                work: DiskWork::Backup { .. } | DiskWork::Test { .. },
+                work: DiskTask::Backup { .. } | DiskTask::Test { .. },
                 ..
             }
         )
@@ -200,40 +208,45 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(
     let mut due = Vec::new();
     for record in view.vm_records() {
         let plans = plans_of(view, record).into_iter();
-        for (name, plan) in plans.filter(|(_, plan)| running < plan.at_once.get() as usize) {
+        for (name, plan) in plans.filter(|(_, plan)| running < plan.parallel.get() as usize) {
             let vm = record.id();
-            let Some(home) = AtHome::of(view, vm).ok().filter(|home| home.host == host) else {
+            let Some(disks) = VmDisks::resolve(view, vm).ok().filter(|disks| disks.host == host) else {
                 continue;
             };
-            let state = snapshots::of(view, vm).backups.remove(&plan.target).unwrap_or_default();
+            let state = snapshots::restore_points(view, vm)
+                .backups
+                .remove(&plan.target)
+                .unwrap_or_default();
             let (target, plan_name) = (plan.target.clone(), Some(name.clone()));
             let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
             let (work, order) = if is_backup_due(name, since_ms, &state, now_ms) {
-                let last_ms = last_of_plan_ms(name, &state, now_ms).unwrap_or(0);
+                let last_ms = last_backup_ms(name, &state, now_ms).unwrap_or(0);
                 (
-                    DiskWork::Backup {
+                    DiskTask::Backup {
                         target,
                         plan: plan_name,
                     },
                     last_ms,
                 )
             } else if is_test_due(plan, &state, now_ms) {
-                (DiskWork::Test { target }, u64::MAX)
+                (DiskTask::Test { target }, u64::MAX)
             } else {
                 continue;
             };
-            if home.admit(&work).is_ok() {
+            if disks.admit(&work).is_ok() {
                 let name = record.spec().name.clone();
                 due.push((order, Task::Disks { vm, name, work }));
             }
         }
     }
     let first = due.into_iter().min_by_key(|(order, _)| *order);
-    first.map(|(_, task)| task).or_else(|| maintenance(view, host, now_ms))
+    first
+        .map(|(_, task)| task)
+        .or_else(|| due_maintenance(view, host, now_ms))
 }
 
 /// The first host that is in contact frees the space of deleted backups once a day, and checks each target once a week.
-fn maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
+fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
     let targets = view
         .backup_targets
         .iter()
@@ -242,9 +255,9 @@ fn maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
         .filter(|(name, _)| !is_in_use(view, name))
         .find_map(|(name, target)| {
             let work = if !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS {
-                RepositoryWork::Prune
+                RepositoryTask::Prune
             } else if now_ms.abs_diff(target.value.checked_at_ms.unwrap_or(0)) >= WEEK_MS {
-                RepositoryWork::WeeklyCheck
+                RepositoryTask::WeeklyCheck
             } else {
                 return None;
             };
@@ -260,26 +273,26 @@ pub fn part_to_check(now_ms: u64) -> u32 {
     u32::try_from(now_ms / WEEK_MS).unwrap_or(0) % CHECK_PARTS + 1
 }
 
-fn open_tasks(view: &ClusterView) -> impl Iterator<Item = &Task> {
+fn unfinished_tasks(view: &ClusterView) -> impl Iterator<Item = &Task> {
     let open = view.unfinished_operations();
     open.map(|job| &job.task)
 }
 
-/// A backup waits for this, and pruning gives way to [`is_written`]. Each asks after its own job is stored, so at least
+/// A backup waits for this, and pruning gives way to [`is_backup_running`]. Each asks after its own job is stored, so at least
 /// one of them sees the other.
-pub fn is_pruned(view: &ClusterView, name: &ShortName) -> bool {
-    open_tasks(view)
-        .any(|task| matches!(task, Task::Repository { target, work: RepositoryWork::Prune } if target == name))
+pub fn is_prune_running(view: &ClusterView, name: &ShortName) -> bool {
+    unfinished_tasks(view)
+        .any(|task| matches!(task, Task::Repository { target, work: RepositoryTask::Prune } if target == name))
 }
 
-pub fn is_written(view: &ClusterView, name: &ShortName) -> bool {
-    open_tasks(view)
-        .any(|task| matches!(task, Task::Disks { work: DiskWork::Backup { target, .. }, .. } if target == name))
+pub fn is_backup_running(view: &ClusterView, name: &ShortName) -> bool {
+    unfinished_tasks(view)
+        .any(|task| matches!(task, Task::Disks { work: DiskTask::Backup { target, .. }, .. } if target == name))
 }
 
 /// Whether a job reads or writes a target.
 pub fn is_in_use(view: &ClusterView, name: &ShortName) -> bool {
-    open_tasks(view).any(|task| match task {
+    unfinished_tasks(view).any(|task| match task {
         Task::Disks { work, .. } => work.target() == Some(name),
         Task::Repository { target, .. } => target == name,
         _ => false,
@@ -288,29 +301,29 @@ pub fn is_in_use(view: &ClusterView, name: &ShortName) -> bool {
 
 /// What people have to know, by subject.
 pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
-    let mut found = leftovers(view, now_ms);
+    let mut found = cleanup_problems(view, now_ms);
     let mut add =
-        |subject: String, after_ms: u64, text: String| drop(found.insert(subject, Problem { text, after_ms }));
+        |subject: String, delay_ms: u64, text: String| drop(found.insert(subject, Problem { text, delay_ms }));
     for (name, target) in &view.backup_targets {
         if !target.value.is_key_confirmed {
             let text = format!(
                 "backup target {name} is unreadable without its key if this cluster is lost. \
                  Store the key outside the cluster, then confirm the key of the backup target"
             );
-            add(format!("key {name}"), LONG_MS, text);
+            add(format!("key {name}"), LONG_DELAY_MS, text);
         }
         if !target.value.problem.is_empty() {
             add(
                 format!("target {name}"),
-                LONG_MS,
+                LONG_DELAY_MS,
                 format!("backup target {name}: {}", target.value.problem),
             );
         }
     }
     for (name, plan) in &view.backup_plans {
-        if let Some(why) = unmatched(view, &plan.value) {
+        if let Some(why) = selector_problem(view, &plan.value) {
             let text = format!("backup plan {name} {why}: change the plan, or delete it");
-            add(format!("plan {name}"), SHORT_MS, text);
+            add(format!("plan {name}"), SHORT_DELAY_MS, text);
         }
     }
     for record in view.vm_records() {
@@ -320,23 +333,26 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         plans.sort_by_key(|(_, plan)| Reverse(plan.every_s));
         for (plan_name, plan) in plans {
             let target = &plan.target;
-            let state = snapshots::of(view, vm).backups.remove(target).unwrap_or_default();
+            let state = snapshots::restore_points(view, vm)
+                .backups
+                .remove(target)
+                .unwrap_or_default();
             let subject = format!("backup {vm} {target}");
             match (
-                overdue(view, record, (plan_name, plan), &state, now_ms),
-                obstacle(view, vm, target, &state),
+                overdue_message(view, record, (plan_name, plan), &state, now_ms),
+                blocking_reason(view, vm, target, &state),
             ) {
                 (Some(late), why) => {
                     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
                     add(
                         subject,
-                        SHORT_MS,
+                        SHORT_DELAY_MS,
                         format!("the backup of VM {name} to {target} is overdue. {late}{why}"),
                     );
                 }
                 (None, Some(why)) => add(
                     subject,
-                    LONG_MS,
+                    LONG_DELAY_MS,
                     format!("the backup of VM {name} to {target} is failing: {why}"),
                 ),
                 (None, None) => {}
@@ -346,7 +362,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
                     "the backup of VM {name} in {target} failed its restore test: {}",
                     failure.text
                 );
-                add(format!("test {vm} {target}"), LONG_MS, text);
+                add(format!("test {vm} {target}"), LONG_DELAY_MS, text);
             }
         }
     }
@@ -354,29 +370,30 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
 }
 
 /// Why a plan does not save what it was set for.
-fn unmatched(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
+fn selector_problem(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
     if let Some(missing) = named_vms(view, plan)
         .iter()
         .find(|name| !view.names.contains_key(*name))
     {
         return Some(format!("refers to VM {missing}, which does not exist"));
     }
-    let is_covered = |record: &VmRecord| is_worth_saving(record) && plan.covers(record.id(), record.spec());
+    let is_covered = |record: &VmRecord| has_data_to_back_up(record) && plan.covers(record.id(), record.spec());
     let selects = !plan.vms.is_empty() || !plan.labels.is_empty();
     (selects && !view.vm_records().any(is_covered)).then(|| "matches no VM with a disk".to_owned())
 }
 
 /// Goes by the age of the last backup alone, so it also notices causes that nobody has thought of.
-fn overdue(
+fn overdue_message(
     view: &ClusterView,
     record: &VmRecord,
     (name, plan): (&ShortName, &BackupPlan),
     state: &BackupState,
     now_ms: u64,
 ) -> Option<String> {
-    let every_ms = plan.every_s.get().saturating_mul(1000);
-    let is_late = |since_ms: u64| now_ms.saturating_sub(since_ms) > every_ms.saturating_add(every_ms.min(GRACE_MS));
-    if let Some(last_ms) = last_of_plan_ms(name, state, now_ms) {
+    let interval_ms = plan.every_s.get().saturating_mul(1000);
+    let is_late =
+        |since_ms: u64| now_ms.saturating_sub(since_ms) > interval_ms.saturating_add(interval_ms.min(GRACE_MS));
+    if let Some(last_ms) = last_backup_ms(name, state, now_ms) {
         let minutes = now_ms.saturating_sub(last_ms) / 60_000;
         return is_late(last_ms).then(|| {
             format!(
@@ -390,16 +407,16 @@ fn overdue(
     let status = view.vms.get(&record.id()).and_then(|vm| vm.status.as_ref());
     let has_data = status.is_some_and(|status| !status.value.volumes.is_empty());
     // A host backs up few VMs at a time, and first those without a backup.
-    let host = AtHome::of(view, record.id()).ok().map(|home| home.host);
+    let host = VmDisks::resolve(view, record.id()).ok().map(|disks| disks.host);
     let is_backing_up = |job: &Operation| {
         let is_backup = matches!(
             job.task,
             Task::Disks {
-                work: DiskWork::Backup { .. },
+                work: DiskTask::Backup { .. },
                 ..
             }
         );
-        is_backup && job.host() == host && !job.is_ended() && !is_late(job.created_at_ms)
+        is_backup && job.host() == host && !job.is_finished() && !is_late(job.created_at_ms)
     };
     let is_queued = state.failure.is_none() && view.operations.values().any(|job| is_backing_up(&job.value));
     let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
@@ -407,12 +424,14 @@ fn overdue(
 }
 
 /// What is known to keep a VM from being backed up.
-fn obstacle(view: &ClusterView, vm: VmId, target: &ShortName, state: &BackupState) -> Option<String> {
-    let work = DiskWork::Backup {
+fn blocking_reason(view: &ClusterView, vm: VmId, target: &ShortName, state: &BackupState) -> Option<String> {
+    let work = DiskTask::Backup {
         target: target.clone(),
         plan: None,
     };
-    let refused = AtHome::of(view, vm).ok().and_then(|home| home.admit(&work).err());
+    let refused = VmDisks::resolve(view, vm)
+        .ok()
+        .and_then(|disks| disks.admit(&work).err());
     let lasting = refused.filter(|refused| refused.code == crate::code::Code::FailedPrecondition);
     let failure = state.failure.as_ref().map(|failure| failure.text.clone());
     lasting.map(|refused| refused.message).or(failure)
@@ -420,15 +439,20 @@ fn obstacle(view: &ClusterView, vm: VmId, target: &ShortName, state: &BackupStat
 
 /// The job from whose seal on the changes of a disk are enough for its next backup. `saved_bytes` is the size of the disk
 /// in the last one, if the repository still has that.
-pub fn changes_since(last: &LastBackup, disk: &Disk, size_bytes: u64, saved_bytes: Option<u64>) -> Option<OperationId> {
+pub fn incremental_base(
+    last: &LastBackup,
+    disk: &Disk,
+    size_bytes: u64,
+    saved_bytes: Option<u64>,
+) -> Option<OperationId> {
     let is_same = *last.volumes.get(disk.name.as_str())? == disk.own_volume()? && saved_bytes == Some(size_bytes);
     is_same.then_some(last.job)
 }
 
 /// How long a backup takes at least for a block that it has `read` in this time, while guests use their disks. Slow
 /// storage so gets longer pauses, and a slow target causes none.
-pub fn time_for_block(read: Duration, percent: Option<NonZeroU32>) -> Duration {
-    (read * 100 / percent.map_or(USUAL_PERCENT, NonZeroU32::get)).min(SLOWEST_BLOCK)
+pub fn min_block_time(read: Duration, percent: Option<NonZeroU32>) -> Duration {
+    (read * 100 / percent.map_or(DEFAULT_READ_PERCENT, NonZeroU32::get)).min(MAX_BLOCK_TIME)
 }
 
 /// How well the VMs with disks are backed up.
@@ -436,7 +460,7 @@ pub fn time_for_block(read: Duration, percent: Option<NonZeroU32>) -> Duration {
 pub struct Coverage {
     pub vms: u32,
     pub backed_up: u32,
-    pub known_to_boot: u32,
+    pub boot_tested: u32,
     /// Of the newest backups of all VMs, the oldest. 0: there is none.
     pub oldest_ms: u64,
     /// The same among those that are known to boot.
@@ -457,9 +481,9 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
     };
     for record in view
         .vm_records()
-        .filter(|record| is_worth_saving(record) && sees(record.id()))
+        .filter(|record| has_data_to_back_up(record) && sees(record.id()))
     {
-        let mut states = snapshots::of(view, record.id()).backups;
+        let mut states = snapshots::restore_points(view, record.id()).backups;
         states.retain(|target, _| view.backup_targets.contains_key(target));
         let last = states
             .values()
@@ -469,7 +493,7 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
             .filter_map(|state| Some(state.booted.as_ref()?.created_at_ms));
         found.vms += 1;
         count(last.max(), &mut found.backed_up, &mut found.oldest_ms);
-        count(booted.max(), &mut found.known_to_boot, &mut found.oldest_booted_ms);
+        count(booted.max(), &mut found.boot_tested, &mut found.oldest_booted_ms);
     }
     found
 }
@@ -491,21 +515,21 @@ pub fn edit_target(
 }
 
 /// Only a full check clears a problem that begins like this, and nothing else replaces it.
-const DAMAGED: &str = "its data is damaged";
+const DAMAGED_PREFIX: &str = "its data is damaged";
 
-fn note_target_failure(target: &mut BackupTarget, work: RepositoryWork, is_damage: bool, text: &str) {
+fn record_target_failure(target: &mut BackupTarget, work: RepositoryTask, is_damage: bool, text: &str) {
     target.problem = match work {
-        RepositoryWork::WeeklyCheck | RepositoryWork::Check { reads_data: true } if is_damage => {
-            format!("{DAMAGED}: {text}")
+        RepositoryTask::WeeklyCheck | RepositoryTask::Check { reads_data: true } if is_damage => {
+            format!("{DAMAGED_PREFIX}: {text}")
         }
-        _ if target.problem.starts_with(DAMAGED) => return,
-        RepositoryWork::Prune => format!("its pruning failed: {text}"),
-        RepositoryWork::WeeklyCheck | RepositoryWork::Check { .. } => format!("its check failed: {text}"),
+        _ if target.problem.starts_with(DAMAGED_PREFIX) => return,
+        RepositoryTask::Prune => format!("its pruning failed: {text}"),
+        RepositoryTask::WeeklyCheck | RepositoryTask::Check { .. } => format!("its check failed: {text}"),
     };
 }
 
 /// Adds what has to be remembered when a job has failed.
-pub fn note_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool, now_ms: u64) -> Transaction {
+pub fn record_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool, now_ms: u64) -> Transaction {
     let failure = Some(BackupFailure {
         at_ms: now_ms,
         text: text.to_owned(),
@@ -513,20 +537,20 @@ pub fn note_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool
     let noted = match task {
         Task::Disks {
             vm,
-            work: DiskWork::Backup { target, .. },
+            work: DiskTask::Backup { target, .. },
             ..
-        } => snapshots::edit(view, *vm, |points| {
-            points.backups.entry(target.clone()).or_default().failure = failure
+        } => snapshots::edit(view, *vm, |restore_points| {
+            restore_points.backups.entry(target.clone()).or_default().failure = failure
         }),
         Task::Disks {
             vm,
-            work: DiskWork::Test { target },
+            work: DiskTask::Test { target },
             ..
-        } => snapshots::edit(view, *vm, |points| {
-            points.backups.entry(target.clone()).or_default().test_failure = failure
+        } => snapshots::edit(view, *vm, |restore_points| {
+            restore_points.backups.entry(target.clone()).or_default().test_failure = failure
         }),
         Task::Repository { target, work } => Some(edit_target(view, target, Transaction::new(), |it| {
-            note_target_failure(it, *work, is_damage, text);
+            record_target_failure(it, *work, is_damage, text);
         })),
         _ => None,
     };

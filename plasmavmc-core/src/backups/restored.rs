@@ -8,20 +8,20 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, Invalid, LabelKey, LabelValue, MacAddress,
-    NicNetwork, ObservedState, OperationId, Placement, ReadyWhen, RestartPolicy, RestorePoints, VmId, VmName, VmNumber,
-    VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, MacAddress, NicNetwork,
+    ObservedState, OperationId, Placement, ReadyCondition, RestartPolicy, RestorePoints, ValidationError, VmId, VmName,
+    VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPEN_LABEL, TEST_LABEL};
 use crate::code::Code;
 use crate::networks::addresses::with_addresses;
-use crate::placement::{Loads, Roll};
+use crate::placement::{ClusterLoad, Scheduler};
 use crate::snapshots;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::view::{ClusterView, Heard, Stored, VmView};
-use crate::vms::lifecycle::{Rejection, refusal};
+use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
+use crate::vms::lifecycle::{Rejection, rejection};
 
 /// Where the numbers of new VMs begin.
 const FIRST_NUMBER: u32 = 100;
@@ -30,9 +30,9 @@ const MAX_FORMER_IDS: usize = 32;
 
 /// What becomes of a VM in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum RestoreMode {
     /// The VM itself, which the cluster no longer has.
-    Same,
+    Original,
     /// Another VM, which may run beside the original.
     Copy,
     /// A VM without a network, which only shows that the guest boots.
@@ -43,29 +43,29 @@ pub enum Purpose {
 
 /// A specification that fits this cluster, and what had to change for that.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Adapted {
+pub struct AdaptedSpec {
     pub spec: VmSpec,
     pub notes: Vec<String>,
 }
 
 /// The specification of a VM that is made from a backup. `saved` are the names of the disks that the backup has.
-pub fn adapted(
+pub fn adapt_spec(
     view: &ClusterView,
     (old, saved): (&VmSpec, &BTreeSet<String>),
     (vm, name): (VmId, &VmName),
-    purpose: Purpose,
-) -> Result<Adapted, Invalid> {
+    mode: RestoreMode,
+) -> Result<AdaptedSpec, ValidationError> {
     let mut notes = Vec::new();
     let spec = old.edit(|fields| {
         fields.name = name.clone();
-        adapt_disks(view, fields, saved, purpose, &mut notes);
-        if purpose != Purpose::Same {
+        adapt_disks(view, fields, saved, mode, &mut notes);
+        if mode != RestoreMode::Original {
             make_distinct(fields, vm);
         }
-        match purpose {
-            Purpose::Test => isolate(fields, vm, TEST_LABEL),
-            Purpose::Open => isolate(fields, vm, OPEN_LABEL),
-            Purpose::Same | Purpose::Copy => {}
+        match mode {
+            RestoreMode::Test => isolate(fields, vm, TEST_LABEL),
+            RestoreMode::Open => isolate(fields, vm, OPEN_LABEL),
+            RestoreMode::Original | RestoreMode::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
         let disks = fields.disks.iter().map(|disk| &disk.name);
@@ -77,7 +77,7 @@ pub fn adapted(
         fields.boot_order.retain(|name| devices.contains(name));
     })?;
     let spec = with_addresses(view, &spec, Some(vm), 0)?;
-    Ok(Adapted { spec, notes })
+    Ok(AdaptedSpec { spec, notes })
 }
 
 fn has_image(view: &ClusterView, file: &DiskLocation) -> bool {
@@ -91,11 +91,11 @@ fn adapt_disks(
     view: &ClusterView,
     fields: &mut VmSpecFields,
     saved: &BTreeSet<String>,
-    purpose: Purpose,
+    mode: RestoreMode,
     notes: &mut Vec<String>,
 ) {
     fields.disks.retain(|disk| {
-        let stays = saved.contains(disk.name.as_str()) || purpose == Purpose::Same && disk.own_volume().is_none();
+        let stays = saved.contains(disk.name.as_str()) || mode == RestoreMode::Original && disk.own_volume().is_none();
         if !stays {
             notes.push(format!("disk {} is not in the backup and is skipped", disk.name));
         }
@@ -136,7 +136,7 @@ fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
         nic.address = None;
     }
     fields.exposed_ports.clear();
-    fields.protected = false;
+    fields.deletion_protection = false;
 }
 
 fn isolate(fields: &mut VmSpecFields, vm: VmId, label: &str) {
@@ -150,15 +150,15 @@ fn isolate(fields: &mut VmSpecFields, vm: VmId, label: &str) {
         .zip(LabelValue::new(vm.to_string()).ok())
         .into_iter()
         .collect();
-    (fields.ha, fields.copies, fields.restart) = (HaPolicy::Off, 1, RestartPolicy::Never);
+    (fields.ha, fields.replicas, fields.restart) = (HaPolicy::Off, 1, RestartPolicy::Never);
     (fields.start_delay_s, fields.start_paused, fields.priority) = (0, false, 0);
     // Without a network, nobody can connect to a port. The guest's list of sockets shows whether it listens.
-    if let Some(ReadyWhen::Port(port)) = fields.ready_when {
+    if let Some(ReadyCondition::Port(port)) = fields.ready_when {
         let script = format!(
             "cat /proc/net/tcp /proc/net/tcp6 | grep -Eq ':{:04X} 0+:0000 0A '",
             port.get()
         );
-        fields.ready_when = (fields.agent != AgentPolicy::None).then_some(ReadyWhen::Script(script));
+        fields.ready_when = (fields.agent != AgentPolicy::None).then_some(ReadyCondition::Script(script));
     }
 }
 
@@ -172,13 +172,13 @@ fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut
 pub fn check_name_free(view: &ClusterView, name: &VmName) -> Result<(), Rejection> {
     if view.names.contains_key(name) {
         let message = format!("VM {name} already exists: choose another name");
-        return Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message));
+        return Err(rejection(Code::FailedPrecondition, "VM_COLLIDES", message));
     }
     Ok(())
 }
 
 /// Refuses a new VM that collides with another one, or whose network is missing.
-pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rejection> {
+pub fn check_no_conflicts(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rejection> {
     let name = &spec.name;
     check_name_free(view, name)?;
     let is_missing = |nic: &&plasmavmc_types::Nic| matches!(&nic.network, NicNetwork::Named(name) if !view.networks.contains_key(name));
@@ -198,38 +198,38 @@ pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rej
     } else {
         return Ok(());
     };
-    Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message))
+    Err(rejection(Code::FailedPrecondition, "VM_COLLIDES", message))
 }
 
 /// The host for a VM that is not stored yet: the best one, or the one that is asked for.
-pub fn host_for(
+pub fn choose_host(
     view: &ClusterView,
-    heard: &Heard,
+    heartbeat_ages: &HeartbeatAges,
     record: &VmRecord,
     only: Option<HostId>,
 ) -> Result<HostId, Rejection> {
-    let mut with_it = view.clone();
-    with_it.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
-    let (roll, loads) = (Roll::of(&with_it, heard), Loads::of(&with_it));
-    let asked = roll.ask(&loads, record.id());
-    let chosen = asked
+    let mut draft = view.clone();
+    draft.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
+    let (scheduler, loads) = (Scheduler::new(&draft, heartbeat_ages), ClusterLoad::new(&draft));
+    let query = scheduler.query(&loads, record.id());
+    let chosen = query
         .as_ref()
-        .and_then(|asked| asked.choose_where(|host| only.is_none_or(|only| only == host)));
+        .and_then(|query| query.choose_where(|host| only.is_none_or(|only| only == host)));
     chosen.map(|chosen| chosen.host).ok_or_else(|| {
-        let verdicts = asked.iter().flat_map(|asked| asked.verdicts());
+        let verdicts = query.iter().flat_map(|query| query.evaluate_hosts());
         let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
         let each: Vec<String> = verdicts
             .map(|it| format!("{}: {}", it.host_name, it.reasons.join(", ")))
             .collect();
         let message = format!("no host can run VM {}: {}", record.spec().name, each.join("; "));
-        refusal(Code::ResourceExhausted, "NO_HOST", message)
+        rejection(Code::ResourceExhausted, "NO_HOST", message)
     })
 }
 
 /// The number that a VM had, or else the first free one.
-pub fn number_for(view: &ClusterView, wanted: Option<VmNumber>) -> Option<VmNumber> {
+pub fn choose_number(view: &ClusterView, preferred: Option<VmNumber>) -> Option<VmNumber> {
     let all = (FIRST_NUMBER..).map_while(|number| VmNumber::new(number).ok());
-    wanted
+    preferred
         .into_iter()
         .chain(all)
         .find(|number| !view.numbers.contains_key(number))
@@ -238,7 +238,7 @@ pub fn number_for(view: &ClusterView, wanted: Option<VmNumber>) -> Option<VmNumb
 /// The id by which the VM of a backup goes now.
 pub fn current_id(view: &ClusterView, saved: VmId) -> VmId {
     let has_succeeded = |vm: &VmView| {
-        vm.points
+        vm.restore_points
             .as_ref()
             .is_some_and(|it| it.value.former_ids.contains(&saved))
     };
@@ -263,13 +263,13 @@ impl Predecessor {
         Self {
             id,
             spec: record.map(|record| record.value.spec().clone()),
-            former_ids: snapshots::of(view, id).former_ids,
+            former_ids: snapshots::restore_points(view, id).former_ids,
         }
     }
 
     /// Its current settings, as after any other restore. Only the disks are those of the backup, followed by newer ones,
-    /// which [`adapted`] reports as left out.
-    pub fn settings(&self, saved: &VmSpec) -> Result<VmSpec, Invalid> {
+    /// which [`adapt_spec`] reports as left out.
+    pub fn successor_spec(&self, saved: &VmSpec) -> Result<VmSpec, ValidationError> {
         let Some(current) = &self.spec else {
             return Ok(saved.clone());
         };
@@ -290,7 +290,12 @@ impl Predecessor {
     }
 
     /// Makes the rules of other VMs, backup plans and environments refer to the successor.
-    fn hand_over(&self, view: &ClusterView, successor: VmId, mut write: Transaction) -> Result<Transaction, Invalid> {
+    fn redirect_references(
+        &self,
+        view: &ClusterView,
+        successor: VmId,
+        mut write: Transaction,
+    ) -> Result<Transaction, ValidationError> {
         let renew = |id: &mut VmId| {
             if *id == self.id {
                 *id = successor;
@@ -336,7 +341,7 @@ pub fn create(
     record: VmRecord,
     (host, job): (HostId, OperationId),
     predecessor: Option<&Predecessor>,
-) -> Result<Transaction, Invalid> {
+) -> Result<Transaction, ValidationError> {
     let vm = record.id();
     let placement = Placement::first_in(view.settings().recovery.generation, host).unwrap_or(Placement::first(host));
     let claim = VmStatus::claim(placement.incarnation, false, AttemptId::from_uuid(job.as_uuid()))?;
@@ -354,14 +359,14 @@ pub fn create(
     if let Some(old) = predecessor {
         let forgotten = (old.former_ids.len() + 1).saturating_sub(MAX_FORMER_IDS);
         points.former_ids = old.former_ids.iter().copied().chain([old.id]).skip(forgotten).collect();
-        write = old.hand_over(view, vm, write)?;
+        write = old.redirect_references(view, vm, write)?;
     }
     let write = write
         .expect(Key::Session(host), view.revision_of(&Key::Session(host)))
         .create_vm(record)
         .create(Entry::Placement(vm, placement))
         .create(Entry::Status(vm, status));
-    Ok(write.create(Entry::Points(vm, points)))
+    Ok(write.create(Entry::Snapshots(vm, points)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use plasmavmc_types::{BackupTarget, BootedBackup, Keep, OperationState, Repository};
+use plasmavmc_types::{BackupTarget, BootedBackup, OperationState, Repository, Retention};
 
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
@@ -23,9 +23,9 @@ pub fn plan() -> BackupPlan {
         vm_ids: BTreeMap::new(),
         time_zone: None,
         created_at_ms: None,
-        keep: Keep::default(),
+        keep: Retention::default(),
         test_every_s: NonZeroU64::new(7 * DAY_MS / 1000),
-        at_once: NonZeroU32::MIN,
+        parallel: NonZeroU32::MIN,
     }
 }
 
@@ -103,7 +103,8 @@ fn the_first_backup_is_tested_at_once_and_later_ones_in_their_time() {
 #[test]
 fn a_host_backs_up_its_own_vms_oldest_first_and_within_the_limit() {
     let now_ms = TODAY_MS + 3 * HOUR_MS;
-    let next = |cluster: &Cluster, host| due(&cluster.view, host_id(host), now_ms, |_| 0).map(|task| task.subject());
+    let next =
+        |cluster: &Cluster, host| next_due_task(&cluster.view, host_id(host), now_ms, |_| 0).map(|task| task.subject());
     let mut cluster = planned();
     change(&mut cluster, 1, |points| {
         drop(points.backups.insert(name("nas"), backed_up(TODAY_MS)))
@@ -115,12 +116,12 @@ fn a_host_backs_up_its_own_vms_oldest_first_and_within_the_limit() {
     let busy = with_work(
         cluster.clone(),
         OperationState::Running,
-        DiskWork::Test { target: name("nas") },
+        DiskTask::Test { target: name("nas") },
     );
     assert_eq!(next(&busy, 1), None);
     let found = coverage(&cluster.view, |_| true);
     assert_eq!(
-        (found.vms, found.backed_up, found.known_to_boot, found.oldest_ms),
+        (found.vms, found.backed_up, found.boot_tested, found.oldest_ms),
         (2, 1, 0, TODAY_MS)
     );
 }
@@ -140,20 +141,20 @@ fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
 #[test]
 fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
     let (root, mut last) = (disk("root"), backed_up(0).last.unwrap());
-    assert_eq!(changes_since(&last, &root, 8, Some(8)), None);
+    assert_eq!(incremental_base(&last, &root, 8, Some(8)), None);
     last.volumes.insert("root".to_owned(), root.own_volume().unwrap());
-    let since = [Some(8), Some(4), None].map(|saved_bytes| changes_since(&last, &root, 8, saved_bytes));
+    let since = [Some(8), Some(4), None].map(|saved_bytes| incremental_base(&last, &root, 8, saved_bytes));
     assert_eq!(since, [Some(last.job), None, None]);
     let swapped = Disk {
         name: root.name,
         ..disk("other")
     };
-    assert_eq!(changes_since(&last, &swapped, 8, Some(8)), None);
+    assert_eq!(incremental_base(&last, &swapped, 8, Some(8)), None);
 }
 
 #[test]
 fn a_backup_pauses_longer_on_slower_storage_but_always_gets_on() {
-    let ms = |read_ms, percent| time_for_block(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
+    let ms = |read_ms, percent| min_block_time(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
     assert_eq!([ms(3, 0), ms(20, 0), ms(900, 0), ms(40, 100)], [60, 400, 500, 40]);
 }
 
@@ -188,9 +189,9 @@ fn the_time_of_a_plan_is_in_its_time_zone() {
 fn each_plan_for_one_vm_and_target_makes_its_own_backups() {
     let (mut cluster, now_ms) = (with_backups_at(TODAY_MS + 2 * HOUR_MS), TODAY_MS + 3 * HOUR_MS);
     cluster.view.put(Entry::BackupPlan(name("often"), plan()), 1);
-    let next = due(&cluster.view, host_id(1), now_ms, |_| 0);
+    let next = next_due_task(&cluster.view, host_id(1), now_ms, |_| 0);
     assert!(
-        matches!(next, Some(Task::Disks { work: DiskWork::Backup { plan: Some(plan), .. }, .. }) if plan == name("often"))
+        matches!(next, Some(Task::Disks { work: DiskTask::Backup { plan: Some(plan), .. }, .. }) if plan == name("often"))
     );
 }
 
@@ -233,8 +234,9 @@ fn a_renamed_vm_stays_in_its_plan_and_a_missing_one_is_reported() {
 #[test]
 fn each_target_is_pruned_daily_and_checked_weekly() {
     let mut view = planned().view;
-    let work =
-        |view: &ClusterView, days: u64| maintenance(view, host_id(1), TODAY_MS + days * DAY_MS).map(|task| task.word());
+    let work = |view: &ClusterView, days: u64| {
+        due_maintenance(view, host_id(1), TODAY_MS + days * DAY_MS).map(|task| task.verb())
+    };
     assert_eq!([work(&view, 0), work(&view, 1)], [None, Some("prune")]);
     view.backup_targets.get_mut(&name("nas")).unwrap().value.is_append_only = true;
     assert_eq!([work(&view, 6), work(&view, 7)], [None, Some("check")]);
@@ -254,7 +256,7 @@ fn a_vm_that_has_taken_over_the_name_in_a_plan_stays_in_it_when_it_is_renamed() 
         view.put(Entry::BackupPlan(name("nightly"), named), 2);
         let record = view.vm_records().next().unwrap().clone();
         let renamed = record.with_spec(record.spec().edit(|fields| fields.name = next.clone()).unwrap());
-        let write = Transaction::new().change_vm(&record, renamed.unwrap());
+        let write = Transaction::new().update_vm(&record, renamed.unwrap());
         assert!(follow_rename(&view, &record, &next, write).apply_to(&mut view, 900));
         let covered = view.vm_records().map(|record| !plans_of(&view, record).is_empty());
         assert_eq!(covered.collect::<Vec<_>>(), [true, is_vm2_covered]);
@@ -269,7 +271,7 @@ fn a_vm_that_waits_for_its_first_backup_behind_another_one_is_not_overdue() {
     };
     let behind_one_of = |hours: u64| {
         planned().with_job(1, 1, |job| {
-            let work = DiskWork::Backup {
+            let work = DiskTask::Backup {
                 target: name("nas"),
                 plan: None,
             };

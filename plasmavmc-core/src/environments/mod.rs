@@ -6,22 +6,22 @@ pub mod plan;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    DoneScript, Environment, EnvironmentObject, ObservedState, Operation, OperationKind, OperationState, PowerWanted,
-    ShortName, VmId,
+    CompletedScript, DesiredPower, Environment, EnvironmentObject, ObservedState, Operation, OperationKind,
+    OperationState, ShortName, VmId,
 };
 
 use crate::view::ClusterView;
 
 /// Sorts VMs so that each comes after those that it needs. `needs` has the positions of these. If they need each other,
 /// the error has a circle of them, which begins and ends with the same one.
-pub fn in_order(needs: &[BTreeSet<usize>]) -> Result<Vec<usize>, Vec<usize>> {
+pub fn topological_order(needs: &[BTreeSet<usize>]) -> Result<Vec<usize>, Vec<usize>> {
     let mut order = Vec::with_capacity(needs.len());
     let mut is_done = vec![false; needs.len()];
     while order.len() < needs.len() {
         let is_next = |at: &usize| !is_done[*at] && needs[*at].iter().all(|needed| is_done[*needed]);
         let next: Vec<usize> = (0..needs.len()).filter(is_next).collect();
         if next.is_empty() {
-            return Err(circle(needs, &is_done));
+            return Err(find_cycle(needs, &is_done));
         }
         next.iter().for_each(|at| is_done[*at] = true);
         order.extend(next);
@@ -30,7 +30,7 @@ pub fn in_order(needs: &[BTreeSet<usize>]) -> Result<Vec<usize>, Vec<usize>> {
 }
 
 /// Each VM that is left needs another one that is left, so this comes back to where it was.
-fn circle(needs: &[BTreeSet<usize>], is_done: &[bool]) -> Vec<usize> {
+fn find_cycle(needs: &[BTreeSet<usize>], is_done: &[bool]) -> Vec<usize> {
     let mut path: Vec<usize> = Vec::new();
     let mut next = is_done.iter().position(|is_done| !is_done);
     while let Some(at) = next {
@@ -46,32 +46,40 @@ fn circle(needs: &[BTreeSet<usize>], is_done: &[bool]) -> Vec<usize> {
 
 /// What an earlier version of an environment has created, and this one does not declare, in the order in which it can
 /// be deleted.
-pub fn given_up(known: &Environment, is_declared: impl Fn(&EnvironmentObject) -> bool) -> Vec<&EnvironmentObject> {
-    known.objects.iter().filter(|object| !is_declared(object)).collect()
+pub fn undeclared_objects(
+    stored: &Environment,
+    is_declared: impl Fn(&EnvironmentObject) -> bool,
+) -> Vec<&EnvironmentObject> {
+    stored.objects.iter().filter(|object| !is_declared(object)).collect()
 }
 
 /// Why a script has to run in a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
+pub enum ScriptRunReason {
     /// It has never succeeded there. It is not needed if its check succeeds.
-    First,
+    FirstRun,
     /// It has changed since it succeeded.
     Changed,
 }
 
-pub fn due(known: Option<&Environment>, vm: VmId, name: &ShortName, sha256: &str) -> Option<Due> {
-    let mut scripts = known.into_iter().flat_map(|known| &known.scripts);
-    match scripts.find(|done: &&DoneScript| done.vm == vm && done.name == *name) {
-        None => Some(Due::First),
-        Some(done) => (done.sha256 != sha256).then_some(Due::Changed),
+pub fn script_run_reason(
+    stored: Option<&Environment>,
+    vm: VmId,
+    name: &ShortName,
+    sha256: &str,
+) -> Option<ScriptRunReason> {
+    let mut scripts = stored.into_iter().flat_map(|stored| &stored.scripts);
+    match scripts.find(|done: &&CompletedScript| done.vm == vm && done.name == *name) {
+        None => Some(ScriptRunReason::FirstRun),
+        Some(done) => (done.sha256 != sha256).then_some(ScriptRunReason::Changed),
     }
 }
 
 /// Why the last start of a VM has failed, if the VM is wanted on and does not run.
-pub fn failed_start(view: &ClusterView, id: VmId) -> Option<String> {
+pub fn start_failure(view: &ClusterView, id: VmId) -> Option<String> {
     let vm = view.vms.get(&id)?;
     let record = &vm.record.as_ref()?.value;
-    if record.power() == PowerWanted::Off {
+    if record.power() == DesiredPower::Off {
         return None;
     }
     let status = vm.current_status().map(|status| &status.value);
@@ -85,9 +93,9 @@ pub fn failed_start(view: &ClusterView, id: VmId) -> Option<String> {
     if status.is_some_and(|status| status.process.is_some()) {
         return None;
     }
-    let operations = view.operations.values().map(|known| &known.value);
+    let operations = view.operations.values().map(|stored| &stored.value);
     let starts = operations
-        .filter(|operation: &&Operation| operation.vm() == Some(id) && operation.is(OperationKind::starts_vm));
+        .filter(|operation: &&Operation| operation.vm() == Some(id) && operation.has_action(OperationKind::starts_vm));
     match &starts.max_by_key(|start| start.created_at_ms)?.state {
         OperationState::Failed(error) => Some(error.message.clone()),
         _ => None,
@@ -114,7 +122,7 @@ mod tests {
     }
 
     fn shop() -> Environment {
-        let done = DoneScript {
+        let done = CompletedScript {
             vm: vm_id(1),
             name: name("packages"),
             sha256: "aa".to_owned(),
@@ -132,7 +140,7 @@ mod tests {
     fn each_vm_comes_after_those_that_it_needs_and_a_circle_is_named() {
         let check = |needs: &[&[usize]], expected: Result<&[usize], &[usize]>| {
             let needs: Vec<BTreeSet<usize>> = needs.iter().map(|needs| needs.iter().copied().collect()).collect();
-            let found = in_order(&needs);
+            let found = topological_order(&needs);
             assert_eq!(found.as_deref().map_err(Vec::as_slice), expected, "{needs:?}");
         };
         check(&[], Ok(&[]));
@@ -147,30 +155,30 @@ mod tests {
     #[test]
     fn only_what_it_has_created_is_given_up_and_vms_go_first() {
         let shop = shop();
-        assert_eq!(given_up(&shop, |_| true), Vec::<&EnvironmentObject>::new());
+        assert_eq!(undeclared_objects(&shop, |_| true), Vec::<&EnvironmentObject>::new());
         // Another VM of the same name was created by somebody else.
         let network = EnvironmentObject::Network(name("backend"));
-        assert_eq!(given_up(&shop, |object| *object == vm(1)), [&vm(2), &network]);
+        assert_eq!(undeclared_objects(&shop, |object| *object == vm(1)), [&vm(2), &network]);
     }
 
     #[test]
     fn a_script_is_due_until_it_has_succeeded_in_this_vm_as_it_is() {
         let shop = shop();
-        let check = |known, vm, script: &str, sha256, expected| {
-            let found = due(known, vm_id(vm), &name(script), sha256);
+        let check = |stored, vm, script: &str, sha256, expected| {
+            let found = script_run_reason(stored, vm_id(vm), &name(script), sha256);
             assert_eq!(found, expected, "{script} {sha256} in {vm}");
         };
         check(Some(&shop), 1, "packages", "aa", None);
-        check(Some(&shop), 1, "packages", "bb", Some(Due::Changed));
-        check(Some(&shop), 1, "others", "aa", Some(Due::First));
-        check(Some(&shop), 2, "packages", "aa", Some(Due::First));
-        check(None, 1, "packages", "aa", Some(Due::First));
+        check(Some(&shop), 1, "packages", "bb", Some(ScriptRunReason::Changed));
+        check(Some(&shop), 1, "others", "aa", Some(ScriptRunReason::FirstRun));
+        check(Some(&shop), 2, "packages", "aa", Some(ScriptRunReason::FirstRun));
+        check(None, 1, "packages", "aa", Some(ScriptRunReason::FirstRun));
     }
 
     #[test]
     fn a_vm_that_is_wanted_on_and_could_not_be_started_tells_why() {
         let check = |cluster: &Cluster, expected: Option<&str>| {
-            assert_eq!(failed_start(&cluster.view, vm_id(1)).as_deref(), expected);
+            assert_eq!(start_failure(&cluster.view, vm_id(1)).as_deref(), expected);
         };
         let waits = Cluster::of_hosts(1).with_vm(1);
         check(&waits, None);

@@ -7,7 +7,7 @@ use crate::stored::DecisionId;
 
 #[track_caller]
 fn check(view: &ClusterView, changed: Changed<'_>, expected: Option<(&str, &str)>) -> Option<Event> {
-    let event = of(view, changed);
+    let event = from_change(view, changed);
     let found = event.as_ref().map(|event| (event.kind, event.text.as_str()));
     assert_eq!(found, expected);
     event
@@ -29,7 +29,7 @@ fn a_vm_is_created_changed_and_removed() {
         Some(("vm.created", "VM vm1 was created: 1 vCPUs, 1024 MB")),
     );
     assert_eq!(event.unwrap().vm, Some(id));
-    let off = record.with_power(PowerWanted::Off).unwrap();
+    let off = record.with_power(DesiredPower::Off).unwrap();
     of_record(
         Some(&record),
         Some(&off),
@@ -109,14 +109,14 @@ fn operations_begin_and_end() {
         Some(("operation.begun", "reboot of VM vm1 requested")),
     );
     let error = Code::Aborted.error("X", "it went wrong");
-    let failed = pending.moved(OperationState::Failed(error), "", NOW_MS);
+    let failed = pending.with_state(OperationState::Failed(error), "", NOW_MS);
     let event = check(
         &view,
         Changed::Operation(&id, Some(pending), Some(&failed)),
         Some(("operation.ended", "reboot of VM vm1 failed: it went wrong")),
     );
     assert_eq!(event.unwrap().operation, Some(id));
-    let stepped = pending.moved(OperationState::Pending, "waits", NOW_MS);
+    let stepped = pending.with_state(OperationState::Pending, "waits", NOW_MS);
     check(&view, Changed::Operation(&id, Some(pending), Some(&stepped)), None);
     check(&view, Changed::Operation(&id, Some(&failed), None), None);
 }
@@ -179,10 +179,13 @@ fn hosts_join_change_and_report_for_duty() {
     check(&view, changed, Some(("host.mode", "host h1 is now draining")));
     for (leaving, text) in [
         (
-            Leaving::Move,
+            DeparturePolicy::Move,
             "host h1 is shutting down; its VMs move to other hosts where possible",
         ),
-        (Leaving::Stay, "host h1 is shutting down; its VMs stay on this host"),
+        (
+            DeparturePolicy::Stay,
+            "host h1 is shutting down; its VMs stay on this host",
+        ),
     ] {
         let departs = cluster().departing(1, leaving, 1).view;
         let departs = &departs.hosts[&id].record.as_ref().unwrap().value;
@@ -239,7 +242,7 @@ fn a_call_names_its_caller_and_its_vm() {
             call: call.to_owned(),
             target: "vm1".to_owned(),
             outcome: CallOutcome::Done,
-            again: 0,
+            repeats: 0,
         };
         let text = format!("alice (10.0.0.5) called {call} vm1");
         let expected = Some(("call.made", text.as_str()));
@@ -247,6 +250,6 @@ fn a_call_names_its_caller_and_its_vm() {
         check(&view, Changed::Audit(&id, None, Some(&record)), expected).unwrap()
     };
     let stopped = event_of("StopVm");
-    assert_eq!((stopped.by.as_deref(), stopped.vm), (Some("alice"), Some(vm_id(1))));
+    assert_eq!((stopped.caller.as_deref(), stopped.vm), (Some("alice"), Some(vm_id(1))));
     assert_eq!(event_of("DrainHost").vm, None, "a host can have the name of a VM");
 }

@@ -1,4 +1,4 @@
-use plasmavmc_types::{Dependency, DependencyReached, ObservedState};
+use plasmavmc_types::{Dependency, DependencyCondition, ObservedState};
 
 use super::*;
 use crate::samples::{Cluster, NOW_MS, vm_id};
@@ -34,7 +34,7 @@ fn one_sentence_says_what_is_wanted_what_is_and_why() {
 fn what_it_waits_for_is_said_once() {
     let cluster = Cluster::of_hosts(1)
         .with_vm_of(1, |fields| {
-            let until = DependencyReached::Running;
+            let until = DependencyCondition::Running;
             fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
         })
         .with_vm(2)

@@ -6,58 +6,58 @@
 //!
 //! Must never: lease a VM that needs something that no other host can open.
 
-use plasmavmc_types::{Firmware, HaPolicy, Heartbeat, HostFacts, HostId, Nic, PoolName, VmRecord, VmSpec};
+use plasmavmc_types::{Firmware, HaPolicy, Heartbeat, HostId, HostInfo, Nic, PoolName, VmRecord, VmSpec};
 
-use crate::replicas::{COPIES, Known, record};
+use crate::replicas::{MIN_REPLICAS, ReplicaSet, record};
 use crate::view::{ClusterView, HostView};
-use crate::vms::opened::{Opened, opened_in_place};
+use crate::vms::files::{RequiredFile, unreplicated_files};
 
 /// With fewer voters, the store cannot lose one of them and continue.
-pub const LEAST_VOTERS: usize = 3;
+pub const MIN_VOTERS: usize = 3;
 
 /// Whether a VM is leased when a host claims it, and if not, why.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Leasing {
+pub enum LeaseDecision {
     Leased,
     /// Not leased, for a reason that may pass soon. A VM that is leased already stays leased: a pool may be missing
     /// only until its server has restarted. The text completes a sentence that begins with "it is not leased".
-    Not(String),
-    /// As `Not`, but for a lasting reason: a VM that is leased already stops being leased.
-    Never(String),
+    Deferred(String),
+    /// As `Deferred`, but for a lasting reason: a VM that is leased already stops being leased.
+    Ineligible(String),
 }
 
-impl Leasing {
+impl LeaseDecision {
     pub fn is_leased(&self) -> bool {
-        *self == Leasing::Leased
+        *self == LeaseDecision::Leased
     }
 }
 
 /// Whether a VM is leased if this host claims it. `voters` is the number of voting members of the store; 0: not known
 /// yet.
-pub fn leasing(view: &ClusterView, host: HostId, record: &VmRecord, voters: usize) -> Leasing {
+pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters: usize) -> LeaseDecision {
     let spec = record.spec();
     if spec.ha == HaPolicy::Off {
-        return Leasing::Never("HA is disabled (ha = off)".to_owned());
+        return LeaseDecision::Ineligible("HA is disabled (ha = off)".to_owned());
     }
     if voters == 0 {
-        return Leasing::Not("the number of voters is not known yet".to_owned());
+        return LeaseDecision::Deferred("the number of voters is not known yet".to_owned());
     }
-    if let Some(why) = too_few(voters).or_else(|| no_other_host(view, spec, host)) {
-        return Leasing::Never(why);
+    if let Some(why) = check_voters(voters).or_else(|| check_other_hosts(view, spec, host)) {
+        return LeaseDecision::Ineligible(why);
     }
-    let copies = Known::of(view, record.id());
-    if copies.is_some_and(|copies| !copies.has_standby(host)) {
-        return Leasing::Never("no other host has an in-sync replica".to_owned());
+    let replicas = ReplicaSet::of(view, record.id());
+    if replicas.is_some_and(|replicas| !replicas.has_standby(host)) {
+        return LeaseDecision::Ineligible("no other host has an in-sync replica".to_owned());
     }
-    let opened: Vec<Opened<'_>> = opened_in_place(spec, copies.is_some()).collect();
-    let stays = local_file(view, spec, &opened, host)
-        .or_else(|| local_network(view, spec, host))
-        .or_else(|| split(view, spec, &opened, host));
-    match stays {
-        None => Leasing::Leased,
+    let opened: Vec<RequiredFile<'_>> = unreplicated_files(spec, replicas.is_some()).collect();
+    let blocker = check_storage(view, spec, &opened, host)
+        .or_else(|| check_networks(view, spec, host))
+        .or_else(|| check_combined(view, spec, &opened, host));
+    match blocker {
+        None => LeaseDecision::Leased,
         // For example, the VM got a disk in a local pool while it ran.
-        Some(why) if has_local_pool(view, spec) => Leasing::Never(why),
-        Some(why) => Leasing::Not(why),
+        Some(why) if has_local_pool(view, spec) => LeaseDecision::Ineligible(why),
+        Some(why) => LeaseDecision::Deferred(why),
     }
 }
 
@@ -70,14 +70,14 @@ fn has_local_pool(view: &ClusterView, spec: &VmSpec) -> bool {
 }
 
 /// Why `ha = on` cannot be guaranteed for a specification. This is checked when a client requests it.
-pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<String> {
+pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<String> {
     if spec.ha != HaPolicy::On {
         return None;
     }
-    if let Some(obstacle) = too_few(voters) {
+    if let Some(obstacle) = check_voters(voters) {
         return Some(obstacle);
     }
-    if hosts_for(view, spec).count() < 2 {
+    if eligible_hosts(view, spec).count() < 2 {
         return Some(
             "the VM is pinned to one host, or the cluster has only one: add another host, or set \
              ha to auto"
@@ -85,7 +85,7 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
         );
     }
     let on_two = |nic: &&Nic| {
-        let hosts = hosts_for(view, spec).filter(|(_, known)| has_network(view, known, nic));
+        let hosts = eligible_hosts(view, spec).filter(|(_, host_view)| has_network(view, host_view, nic));
         hosts.count() >= 2
     };
     if let Some(nic) = spec.nics.iter().find(|nic| !on_two(nic)) {
@@ -95,18 +95,18 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
              auto"
         ));
     }
-    let can_open = |opened: &Opened<'_>| {
-        let hosts = hosts_for(view, spec).filter_map(|(_, known)| heartbeat_of(known));
+    let can_open = |opened: &RequiredFile<'_>| {
+        let hosts = eligible_hosts(view, spec).filter_map(|(_, host_view)| heartbeat_of(host_view));
         hosts
             .filter(|heartbeat| opened.can_be_opened_by(heartbeat, None))
             .count()
             >= 2
     };
     // Which hosts have a file is known only after a VM has named it.
-    let stays =
-        opened_in_place(spec, spec.is_replicated()).find(|opened| !opened.is_looked_for() && !can_open(opened))?;
+    let blocker =
+        unreplicated_files(spec, spec.is_replicated()).find(|opened| !opened.is_probed() && !can_open(opened))?;
     Some(format!(
-        "{stays} is accessible from only one host: replicate the VM's disks, use a shared pool, \
+        "{blocker} is accessible from only one host: replicate the VM's disks, use a shared pool, \
          or set ha to auto"
     ))
 }
@@ -117,10 +117,10 @@ pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<
     if spec.ha == HaPolicy::Off || spec.firmware != Firmware::Bios {
         return None;
     }
-    let replicated = spec.edit(|fields| fields.copies = COPIES as u32).ok()?;
+    let replicated = spec.edit(|fields| fields.replicas = MIN_REPLICAS as u32).ok()?;
     let guaranteed = replicated.edit(|fields| fields.ha = HaPolicy::On).ok()?;
-    let has_room = |facts: &HostFacts, pool: &PoolName| {
-        let disks = spec.written_disks();
+    let has_space = |facts: &HostInfo, pool: &PoolName| {
+        let disks = spec.writable_disks();
         let disks = disks.filter(|disk| disk.own_volume().is_some_and(|volume| volume.pool == *pool));
         let size_mb: u64 = disks.map(|disk| disk.size_mb).sum();
         facts
@@ -128,37 +128,37 @@ pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<
             .get(pool)
             .is_some_and(|place| !place.is_declared_shared && place.free_mb >= size_mb)
     };
-    let hosts = hosts_for(view, spec).filter_map(|(_, host)| host.heartbeat.as_ref());
-    let roomy = hosts.filter(|last| spec.own_pools().iter().all(|pool| has_room(&last.value.facts, pool)));
-    let obstacle = record::refusal(view, &replicated).or_else(|| refusal(view, &guaranteed, voters));
-    (replicated.is_replicated() && obstacle.is_none() && roomy.count() >= COPIES).then_some(replicated)
+    let hosts = eligible_hosts(view, spec).filter_map(|(_, host)| host.heartbeat.as_ref());
+    let with_space = hosts.filter(|last| spec.own_pools().iter().all(|pool| has_space(&last.value.facts, pool)));
+    let obstacle = record::check_spec(view, &replicated).or_else(|| check_requirements(view, &guaranteed, voters));
+    (replicated.is_replicated() && obstacle.is_none() && with_space.count() >= MIN_REPLICAS).then_some(replicated)
 }
 
-fn too_few(voters: usize) -> Option<String> {
-    (voters < LEAST_VOTERS).then(|| {
+fn check_voters(voters: usize) -> Option<String> {
+    (voters < MIN_VOTERS).then(|| {
         format!(
-            "HA requires {LEAST_VOTERS} voters, but the cluster has {voters}: add hosts or a \
+            "HA requires {MIN_VOTERS} voters, but the cluster has {voters}: add hosts or a \
              witness"
         )
     })
 }
 
-fn no_other_host(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
-    let others = hosts_for(view, spec).filter(|(id, _)| *id != host).count();
+fn check_other_hosts(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
+    let others = eligible_hosts(view, spec).filter(|(id, _)| *id != host).count();
     (others == 0).then(|| "no other host is eligible to run the VM".to_owned())
 }
 
 /// Why no other host can open everything that the VM needs, if that is so.
-fn local_file(view: &ClusterView, spec: &VmSpec, opened: &[Opened<'_>], host: HostId) -> Option<String> {
+fn check_storage(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>], host: HostId) -> Option<String> {
     let here = view.hosts.get(&host).and_then(heartbeat_of);
     let shared = here.map_or([].as_slice(), |here| &here.facts.shared_pools);
     let others = || {
-        let others = hosts_for(view, spec).filter(|(id, _)| *id != host);
-        others.filter_map(|(_, known)| heartbeat_of(known))
+        let others = eligible_hosts(view, spec).filter(|(id, _)| *id != host);
+        others.filter_map(|(_, host_view)| heartbeat_of(host_view))
     };
-    let can = |other: &Heartbeat, opened: &Opened<'_>| opened.can_be_opened_by(other, Some(shared));
-    if let Some(stays) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
-        return Some(format!("no other host can access {stays}"));
+    let can = |other: &Heartbeat, opened: &RequiredFile<'_>| opened.can_be_opened_by(other, Some(shared));
+    if let Some(blocker) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
+        return Some(format!("no other host can access {blocker}"));
     }
     let can_all = |other: &Heartbeat| opened.iter().all(|opened| can(other, opened));
     let is_spread = !opened.is_empty() && !others().any(can_all);
@@ -166,35 +166,37 @@ fn local_file(view: &ClusterView, spec: &VmSpec, opened: &[Opened<'_>], host: Ho
 }
 
 /// The network of one of the VM's cards, if no other host has it.
-fn local_network(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
-    let others = || hosts_for(view, spec).filter(|(id, _)| *id != host);
-    let stays = spec
+fn check_networks(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
+    let others = || eligible_hosts(view, spec).filter(|(id, _)| *id != host);
+    let blocker = spec
         .nics
         .iter()
-        .find(|nic| !others().any(|(_, known)| has_network(view, known, nic)))?;
-    Some(format!("no other host has {}", stays.network))
+        .find(|nic| !others().any(|(_, host_view)| has_network(view, host_view, nic)))?;
+    Some(format!("no other host has {}", blocker.network))
 }
 
 /// Why no other host can run the VM although each of its needs is met somewhere, if that is so.
-fn split(view: &ClusterView, spec: &VmSpec, opened: &[Opened<'_>], host: HostId) -> Option<String> {
+fn check_combined(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>], host: HostId) -> Option<String> {
     let here = view.hosts.get(&host).and_then(heartbeat_of);
     let shared = here.map_or([].as_slice(), |here| &here.facts.shared_pools);
-    let can_open = |known: &HostView, opened: &Opened<'_>| {
-        heartbeat_of(known).is_some_and(|heartbeat| opened.can_be_opened_by(heartbeat, Some(shared)))
+    let can_open = |host_view: &HostView, opened: &RequiredFile<'_>| {
+        heartbeat_of(host_view).is_some_and(|heartbeat| opened.can_be_opened_by(heartbeat, Some(shared)))
     };
-    let can_run = |known: &HostView| {
-        opened.iter().all(|opened| can_open(known, opened)) && spec.nics.iter().all(|nic| has_network(view, known, nic))
+    let can_run = |host_view: &HostView| {
+        opened.iter().all(|opened| can_open(host_view, opened))
+            && spec.nics.iter().all(|nic| has_network(view, host_view, nic))
     };
-    let mut others = hosts_for(view, spec).filter(|(id, _)| *id != host);
-    (!others.any(|(_, known)| can_run(known))).then(|| "no other host has both its disks and its networks".to_owned())
+    let mut others = eligible_hosts(view, spec).filter(|(id, _)| *id != host);
+    (!others.any(|(_, host_view)| can_run(host_view)))
+        .then(|| "no other host has both its disks and its networks".to_owned())
 }
 
 /// The hosts that the VM may run on. Witnesses are excluded.
-fn hosts_for<'a>(view: &'a ClusterView, spec: &'a VmSpec) -> impl Iterator<Item = (HostId, &'a HostView)> {
+fn eligible_hosts<'a>(view: &'a ClusterView, spec: &'a VmSpec) -> impl Iterator<Item = (HostId, &'a HostView)> {
     let names = &spec.affinity.hosts;
-    view.hosts.iter().filter_map(move |(id, known)| {
-        let record = known.record.as_ref().filter(|record| !record.value.is_witness())?;
-        (names.is_empty() || names.contains(record.value.name())).then_some((*id, known))
+    view.hosts.iter().filter_map(move |(id, host_view)| {
+        let record = host_view.record.as_ref().filter(|record| !record.value.is_witness())?;
+        (names.is_empty() || names.contains(record.value.name())).then_some((*id, host_view))
     })
 }
 

@@ -5,79 +5,80 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{HaPolicy, HostId, PowerWanted, VmId};
+use plasmavmc_types::{DesiredPower, HaPolicy, HostId, VmId};
 
-use crate::failover::ha::{Leasing, leasing};
-use crate::placement::{Loads, Roll};
-use crate::replicas::{Known, leader};
+use crate::failover::ha::{LeaseDecision, decide_lease};
+use crate::placement::{ClusterLoad, Scheduler};
+use crate::replicas::{ReplicaSet, leader};
 use crate::terms;
-use crate::view::{ClusterView, Heard};
+use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot;
-use crate::vms::visible::runs_nowhere;
+use crate::vms::visible::is_confirmed_stopped;
 
 /// How many host losses are simulated, beginning with the hosts with the most leased memory: if their VMs fit
 /// elsewhere, those of the other hosts do too.
-const MOST_LOSSES: usize = 32;
+const MAX_SIMULATED_FAILURES: usize = 32;
 
 /// A VM that would wait for its host if that host died.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unprotected {
+pub struct UnprotectedVm {
     pub vm: VmId,
     pub host: HostId,
     /// Completes a sentence that begins with "it is not leased".
-    pub why: String,
+    pub reason: String,
 }
 
 /// The VMs that would find no room if this host were lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Loss {
+pub struct CapacityShortfall {
     pub host: HostId,
-    pub homeless: Vec<VmId>,
+    pub unplaceable: Vec<VmId>,
 }
 
 /// The VMs that execute, or may execute, and would not be started elsewhere. VMs that are meant to stay (ha = off) are
 /// left out.
-pub fn unprotected(view: &ClusterView, voters: usize) -> Vec<Unprotected> {
-    let candidates = view.vms.iter().filter(|(id, _)| !would_move(view, **id));
-    let told = candidates.filter_map(|(id, vm)| {
+pub fn unprotected_vms(view: &ClusterView, voters: usize) -> Vec<UnprotectedVm> {
+    let candidates = view.vms.iter().filter(|(id, _)| !would_fail_over(view, **id));
+    let unprotected = candidates.filter_map(|(id, vm)| {
         let record = &vm.record.as_ref()?.value;
-        let is_meant = record.spec().ha == HaPolicy::Off || record.power() == PowerWanted::Off;
-        let why = (!is_meant).then(|| why_not(view, *id, voters))??;
+        let is_meant = record.spec().ha == HaPolicy::Off || record.power() == DesiredPower::Off;
+        let reason = (!is_meant).then(|| unprotected_reason(view, *id, voters))??;
         let host = vm.placement.as_ref()?.value.host;
-        Some(Unprotected { vm: *id, host, why })
+        Some(UnprotectedVm { vm: *id, host, reason })
     });
-    told.collect()
+    unprotected.collect()
 }
 
 /// Why a VM that executes, or may execute, is not leased, if it is not. `None` if there is only one host.
-pub fn why_not(view: &ClusterView, vm: VmId, voters: usize) -> Option<String> {
+pub fn unprotected_reason(view: &ClusterView, vm: VmId, voters: usize) -> Option<String> {
     let known = view.vms.get(&vm)?;
     let (record, placement) = (known.record.as_ref()?, known.placement.as_ref()?);
     let hosts = view
         .hosts
         .values()
         .filter(|host| host.record.is_some() && !host.is_witness());
-    if hosts.count() < 2 || known.current_status().is_none() || runs_nowhere(known) || would_move(view, vm) {
+    if hosts.count() < 2 || known.current_status().is_none() || is_confirmed_stopped(known) || would_fail_over(view, vm)
+    {
         return None;
     }
-    Some(match leasing(view, placement.value.host, &record.value, voters) {
-        Leasing::Not(why) | Leasing::Never(why) => why,
-        Leasing::Leased if lacks_replica(view, vm) => "its replica is not in sync yet".to_owned(),
-        Leasing::Leased => "its host is about to activate HA".to_owned(),
+    Some(match decide_lease(view, placement.value.host, &record.value, voters) {
+        LeaseDecision::Deferred(why) | LeaseDecision::Ineligible(why) => why,
+        LeaseDecision::Leased if lacks_replica(view, vm) => "its replica is not in sync yet".to_owned(),
+        LeaseDecision::Leased => "its host is about to activate HA".to_owned(),
     })
 }
 
-fn would_move(view: &ClusterView, vm: VmId) -> bool {
+fn would_fail_over(view: &ClusterView, vm: VmId) -> bool {
     view.vms.get(&vm).is_some_and(|known| known.is_leased()) && !lacks_replica(view, vm)
 }
 
 fn lacks_replica(view: &ClusterView, vm: VmId) -> bool {
-    Known::of(view, vm).is_some_and(|known| leader::heirs(&known, 0).is_empty())
+    ReplicaSet::of(view, vm).is_some_and(|known| leader::promotion_candidates(&known, 0).is_empty())
 }
 
 /// The time that is left of a host's lease, according to the heartbeats received.
-pub fn lease_left_ms(view: &ClusterView, heard: &Heard, host: HostId) -> u64 {
-    let (ago_ms, known) = (heard.ago_ms.get(&host), view.hosts.get(&host));
+pub fn lease_left_ms(view: &ClusterView, heartbeat_ages: &HeartbeatAges, host: HostId) -> u64 {
+    let (ago_ms, known) = (heartbeat_ages.age_ms.get(&host), view.hosts.get(&host));
     let left = ago_ms.zip(known);
     left.map_or(0, |(ago_ms, known)| {
         terms::lease_ms(view, known).saturating_sub(*ago_ms)
@@ -85,12 +86,12 @@ pub fn lease_left_ms(view: &ClusterView, heard: &Heard, host: HostId) -> u64 {
 }
 
 /// The leased VMs that execute, or may execute, by host.
-pub fn leased(view: &ClusterView) -> BTreeMap<HostId, Vec<VmId>> {
+pub fn leased_vms(view: &ClusterView) -> BTreeMap<HostId, Vec<VmId>> {
     let mut by_host = BTreeMap::<HostId, Vec<VmId>>::new();
     for (id, vm) in view
         .vms
         .iter()
-        .filter(|(id, vm)| would_move(view, **id) && !runs_nowhere(vm))
+        .filter(|(id, vm)| would_fail_over(view, **id) && !is_confirmed_stopped(vm))
     {
         if let Some(placement) = &vm.placement {
             by_host.entry(placement.value.host).or_default().push(*id);
@@ -100,25 +101,25 @@ pub fn leased(view: &ClusterView) -> BTreeMap<HostId, Vec<VmId>> {
 }
 
 /// Simulates the loss of each host that has leased VMs. Returns the losses after which some VMs would fit nowhere.
-pub fn losses(view: &ClusterView, heard: &Heard) -> Vec<Loss> {
-    let (roll, loads) = (Roll::of(view, heard), Loads::of(view));
+pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<CapacityShortfall> {
+    let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
     let memory = |vm: &VmId| {
         let record = view.vms.get(vm).and_then(|vm| vm.record.as_ref());
         record.map_or(0, |record| record.value.spec().memory_mb)
     };
-    let mut leased: Vec<_> = leased(view).into_iter().collect();
+    let mut leased: Vec<_> = leased_vms(view).into_iter().collect();
     leased.sort_by_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
-    let played = leased.into_iter().take(MOST_LOSSES).map(|(host, vms)| {
-        let moves = moves(view, &roll, loads.clone(), host, vms).into_iter();
-        let homeless = moves.filter(|(_, to)| to.is_none()).map(|(vm, _)| vm).collect();
-        Loss { host, homeless }
+    let simulated = leased.into_iter().take(MAX_SIMULATED_FAILURES).map(|(host, vms)| {
+        let moves = failover_targets(view, &scheduler, loads.clone(), host, vms).into_iter();
+        let unplaceable = moves.filter(|(_, to)| to.is_none()).map(|(vm, _)| vm).collect();
+        CapacityShortfall { host, unplaceable }
     });
-    played.filter(|loss| !loss.homeless.is_empty()).collect()
+    simulated.filter(|loss| !loss.unplaceable.is_empty()).collect()
 }
 
 /// What would become of one VM if a host died now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fate {
+pub enum FailoverOutcome {
     StartsOn(HostId),
     /// It waits for its host, and why.
     Waits(String),
@@ -127,29 +128,41 @@ pub enum Fate {
 }
 
 /// The VMs that the loss of a host would affect.
-pub fn after_loss(view: &ClusterView, heard: &Heard, lost: HostId, voters: usize) -> Vec<(VmId, Fate)> {
-    let leased = leased(view).remove(&lost).unwrap_or_default();
-    let moves = moves(view, &Roll::of(view, heard), Loads::of(view), lost, leased).into_iter();
-    let no_room = || Fate::Waits("no other eligible host has enough capacity".to_owned());
-    let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_room, Fate::StartsOn)));
+pub fn simulate_failure(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    lost: HostId,
+    voters: usize,
+) -> Vec<(VmId, FailoverOutcome)> {
+    let leased = leased_vms(view).remove(&lost).unwrap_or_default();
+    let moves = failover_targets(
+        view,
+        &Scheduler::new(view, heartbeat_ages),
+        ClusterLoad::new(view),
+        lost,
+        leased,
+    )
+    .into_iter();
+    let no_capacity = || FailoverOutcome::Waits("no other eligible host has enough capacity".to_owned());
+    let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_capacity, FailoverOutcome::StartsOn)));
     let others = view.vms.iter().filter_map(|(id, vm)| {
         if vm.placement.as_ref()?.value.host != lost {
-            return Known::of(view, *id)?
-                .is_there(lost)
-                .then_some((*id, Fate::LosesReplica));
+            return ReplicaSet::of(view, *id)?
+                .is_in_sync(lost)
+                .then_some((*id, FailoverOutcome::LosesReplica));
         }
-        let waits = vm.current_status().is_some() && !runs_nowhere(vm) && !would_move(view, *id);
-        let why = || why_not(view, *id, voters).unwrap_or_else(|| "there is no other host".to_owned());
-        waits.then(|| (*id, Fate::Waits(why())))
+        let waits = vm.current_status().is_some() && !is_confirmed_stopped(vm) && !would_fail_over(view, *id);
+        let why = || unprotected_reason(view, *id, voters).unwrap_or_else(|| "there is no other host".to_owned());
+        waits.then(|| (*id, FailoverOutcome::Waits(why())))
     });
     moved.chain(others).collect()
 }
 
 /// Where the VMs of a lost host would start, if they are placed in boot order as in a failover.
-fn moves(
+fn failover_targets(
     view: &ClusterView,
-    roll: &Roll<'_>,
-    mut loads: Loads,
+    scheduler: &Scheduler<'_>,
+    mut loads: ClusterLoad,
     lost: HostId,
     mut vms: Vec<VmId>,
 ) -> Vec<(VmId, Option<HostId>)> {
@@ -159,11 +172,11 @@ fn moves(
             .and_then(|vm| vm.record.as_ref())
             .map(|record| &record.value)
     };
-    vms.sort_by_key(|vm| record(vm).map(boot::order));
-    loads.lose(lost);
+    vms.sort_by_key(|vm| record(vm).map(boot::sort_key));
+    loads.mark_lost(lost);
     let place = |vm: &VmId| {
-        let asked = roll.ask(&loads, *vm);
-        let found = asked.and_then(|asked| asked.choose_where(|host| host != lost).map(|chosen| chosen.host));
+        let query = scheduler.query(&loads, *vm);
+        let found = query.and_then(|query| query.choose_where(|host| host != lost).map(|chosen| chosen.host));
         if let (Some(host), Some(record)) = (found, record(vm)) {
             loads.place(record, host);
         }
@@ -181,16 +194,16 @@ pub struct Voter {
 
 /// The answer to "can I lose any one host?": yes, or the first obstacle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Tolerance {
+pub enum FaultTolerance {
     Tolerant,
     TooFewVoters,
     VotersOffline(Vec<String>),
-    Unprotected(Vec<VmId>),
-    NoCapacity(Loss),
+    UnprotectedVms(Vec<VmId>),
+    NoCapacity(CapacityShortfall),
 }
 
 /// `unprotected` and `losses` are the results of the functions of these names, for the VMs that the caller sees.
-pub fn tolerance(voters: &[Voter], unprotected: &[Unprotected], losses: &[Loss]) -> Tolerance {
+pub fn tolerance(voters: &[Voter], unprotected: &[UnprotectedVm], losses: &[CapacityShortfall]) -> FaultTolerance {
     let offline: Vec<String> = voters
         .iter()
         .filter(|voter| !voter.is_online)
@@ -198,19 +211,19 @@ pub fn tolerance(voters: &[Voter], unprotected: &[Unprotected], losses: &[Loss])
         .collect();
     if (voters.len() - offline.len()).saturating_sub(1) * 2 <= voters.len() {
         return if offline.is_empty() {
-            Tolerance::TooFewVoters
+            FaultTolerance::TooFewVoters
         } else {
-            Tolerance::VotersOffline(offline)
+            FaultTolerance::VotersOffline(offline)
         };
     }
     if !unprotected.is_empty() {
-        return Tolerance::Unprotected(unprotected.iter().map(|it| it.vm).collect());
+        return FaultTolerance::UnprotectedVms(unprotected.iter().map(|it| it.vm).collect());
     }
     losses
         .iter()
-        .find(|loss| !loss.homeless.is_empty())
+        .find(|loss| !loss.unplaceable.is_empty())
         .cloned()
-        .map_or(Tolerance::Tolerant, Tolerance::NoCapacity)
+        .map_or(FaultTolerance::Tolerant, FaultTolerance::NoCapacity)
 }
 
 #[cfg(test)]

@@ -10,51 +10,56 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HostId, Timings};
 
-use crate::failover::liveness::gap_ms;
+use crate::failover::liveness::max_commit_gap_ms;
 use crate::view::ClusterView;
 
 #[derive(Debug, Clone, Copy)]
-struct Word {
+struct UptimeReport {
     since_revision: u64,
-    asked_ms: u64,
+    requested_at_ms: u64,
 }
 
 /// The last reports of other members. All times are from one clock of the reader.
 #[derive(Debug, Clone, Default)]
 pub struct Uptimes {
-    words: BTreeMap<HostId, Word>,
+    reports: BTreeMap<HostId, UptimeReport>,
 }
 
 impl Uptimes {
-    /// Records the response of a member to a request that was sent at `asked_ms`.
-    pub fn note(&mut self, member: HostId, since_revision: u64, asked_ms: u64) {
-        let word = Word {
+    /// Records the response of a member to a request that was sent at `requested_at_ms`.
+    pub fn record(&mut self, member: HostId, since_revision: u64, requested_at_ms: u64) {
+        let report = UptimeReport {
             since_revision,
-            asked_ms,
+            requested_at_ms,
         };
-        let known = self.words.entry(member).or_insert(word);
+        let latest = self.reports.entry(member).or_insert(report);
         // Responses may arrive out of order.
-        if known.asked_ms <= asked_ms {
-            *known = word;
+        if latest.requested_at_ms <= requested_at_ms {
+            *latest = report;
         }
     }
 
     /// The lowest revision since which a running member has received commits: the reader with `own`, or one that has
     /// responded within two heartbeats.
-    pub fn lowest(&self, own: Option<u64>, timings: &Timings, now_ms: u64) -> Option<u64> {
-        let is_fresh = |word: &&Word| now_ms.saturating_sub(word.asked_ms) <= gap_ms(timings);
-        let fresh = self.words.values().filter(is_fresh).map(|word| word.since_revision);
+    pub fn min_revision(&self, own: Option<u64>, timings: &Timings, now_ms: u64) -> Option<u64> {
+        let is_fresh =
+            |report: &&UptimeReport| now_ms.saturating_sub(report.requested_at_ms) <= max_commit_gap_ms(timings);
+        let fresh = self
+            .reports
+            .values()
+            .filter(is_fresh)
+            .map(|report| report.since_revision);
         fresh.chain(own).min()
     }
 
-    pub fn forget(&mut self) {
-        self.words.clear();
+    pub fn clear(&mut self) {
+        self.reports.clear();
     }
 }
 
 /// Whether the reports could change anything: a host with an open session has sent no heartbeat since the reader itself
 /// began to receive commits.
-pub fn are_wanted(view: &ClusterView, own: Option<u64>) -> bool {
+pub fn needs_reports(view: &ClusterView, own: Option<u64>) -> bool {
     view.hosts.values().any(|host| {
         let is_open = host.session.as_ref().is_some_and(|session| session.value.is_open());
         let heartbeat = host.heartbeat.as_ref().filter(|_| is_open);
@@ -71,10 +76,10 @@ mod tests {
     fn the_oldest_that_lives_counts() {
         let check = |words: &[(u32, u64, u64)], own, now_ms, expected| {
             let mut uptimes = Uptimes::default();
-            for (member, since, asked_ms) in words {
-                uptimes.note(host_id(*member), *since, *asked_ms);
+            for (member, since, requested_at_ms) in words {
+                uptimes.record(host_id(*member), *since, *requested_at_ms);
             }
-            let lowest = uptimes.lowest(own, &Timings::default(), now_ms);
+            let lowest = uptimes.min_revision(own, &Timings::default(), now_ms);
             assert_eq!(lowest, expected, "{words:?} {own:?} {now_ms}");
         };
         check(&[], None, 0, None);
@@ -94,9 +99,9 @@ mod tests {
     #[test]
     fn who_has_left_is_forgotten() {
         let mut uptimes = Uptimes::default();
-        uptimes.note(host_id(1), 5, 0);
-        uptimes.forget();
-        assert_eq!(uptimes.lowest(None, &Timings::default(), 0), None);
+        uptimes.record(host_id(1), 5, 0);
+        uptimes.clear();
+        assert_eq!(uptimes.min_revision(None, &Timings::default(), 0), None);
     }
 
     #[test]
@@ -113,14 +118,14 @@ mod tests {
             panic!("no heartbeats");
         };
         assert!(oldest < newest);
-        assert!(are_wanted(&cluster.view, None));
-        assert!(are_wanted(&cluster.view, Some(newest)));
-        assert!(are_wanted(&cluster.view, Some(oldest)));
-        assert!(!are_wanted(&cluster.view, Some(oldest - 1)));
+        assert!(needs_reports(&cluster.view, None));
+        assert!(needs_reports(&cluster.view, Some(newest)));
+        assert!(needs_reports(&cluster.view, Some(oldest)));
+        assert!(!needs_reports(&cluster.view, Some(oldest - 1)));
         // No one waits for a host that was fenced.
         for host in cluster.view.hosts.values_mut() {
             host.session = None;
         }
-        assert!(!are_wanted(&cluster.view, Some(newest)));
+        assert!(!needs_reports(&cluster.view, Some(newest)));
     }
 }

@@ -8,69 +8,82 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HostId, HostMode, OperationState, VmId};
 
-use super::{Chooser, Planned, given_up, living};
-use crate::placement::{Loads, Roll};
-use crate::view::{ClusterView, Heard, HostView};
+use super::{MigrationPlanner, PlannedMigration, aborted_migrations, active_vms};
+use crate::placement::{ClusterLoad, Scheduler};
+use crate::view::{ClusterView, HeartbeatAges, HostView};
 
 /// How many VMs leave a host at a time, unless the operator says otherwise.
-pub const AT_A_TIME: u8 = 2;
+pub const DEFAULT_PARALLELISM: u8 = 2;
 
 /// What becomes of a VM that runs on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fate {
+pub enum DrainState {
     /// With the step of its operation.
-    Migrates(String),
-    Waits,
+    Migrating(String),
+    Queued,
     /// With a sentence that says why.
-    Stays(String),
+    Blocked(String),
 }
 
 /// The VMs of one host.
 #[derive(Debug, Default)]
-pub(crate) struct Drain<'a> {
+pub(crate) struct DrainPlan<'a> {
     pub migrating: Vec<VmId>,
     /// In the order in which they leave.
-    pub waiting: Vec<Planned<'a>>,
-    staying: Vec<(VmId, String)>,
+    pub queued: Vec<PlannedMigration<'a>>,
+    blocked: Vec<(VmId, String)>,
 }
 
 /// How many VMs leave this host at a time now.
-pub(crate) fn at_a_time(host: &HostView, now_ms: u64) -> u8 {
+pub(crate) fn parallelism(host: &HostView, now_ms: u64) -> u8 {
     match (host.departure(), &host.record) {
-        (Some(departure), _) if now_ms < departure.migrate_until_ms => AT_A_TIME,
-        (None, Some(record)) if record.value.mode() != HostMode::Active => record.value.migrations(),
+        (Some(departure), _) if now_ms < departure.migrate_until_ms => DEFAULT_PARALLELISM,
+        (None, Some(record)) if record.value.mode() != HostMode::Active => record.value.parallel_migrations(),
         _ => 0,
     }
 }
 
 /// Empty unless running VMs are to leave this host.
-pub fn fates(view: &ClusterView, heard: &Heard, host: HostId, now_ms: u64) -> Vec<(VmId, Fate)> {
-    if view.hosts.get(&host).is_none_or(|host| at_a_time(host, now_ms) == 0) {
+pub fn vm_states(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    host: HostId,
+    now_ms: u64,
+) -> Vec<(VmId, DrainState)> {
+    if view.hosts.get(&host).is_none_or(|host| parallelism(host, now_ms) == 0) {
         return Vec::new();
     }
-    let (roll, loads) = (Roll::of(view, heard), Loads::of(view));
-    let drain = Chooser::new(view, heard, &roll, &loads).drain(host);
+    let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
+    let drain = MigrationPlanner::new(view, heartbeat_ages, &scheduler, &loads).drain(host);
     let step = |vm| {
-        view.migration_of(vm)
+        view.migration_operation(vm)
             .map(|it| it.value.step.clone())
             .unwrap_or_default()
     };
-    let migrating = drain.migrating.into_iter().map(|vm| (vm, Fate::Migrates(step(vm))));
-    let waiting = drain.waiting.iter().map(|it| (it.record.id(), Fate::Waits));
-    let staying = drain.staying.into_iter().map(|(vm, why)| (vm, Fate::Stays(why)));
+    let migrating = drain
+        .migrating
+        .into_iter()
+        .map(|vm| (vm, DrainState::Migrating(step(vm))));
+    let waiting = drain.queued.iter().map(|it| (it.record.id(), DrainState::Queued));
+    let staying = drain
+        .blocked
+        .into_iter()
+        .map(|(vm, why)| (vm, DrainState::Blocked(why)));
     migrating.chain(waiting).chain(staying).collect()
 }
 
-impl<'a> Chooser<'a> {
-    pub fn drain(&self, host: HostId) -> Drain<'a> {
+impl<'a> MigrationPlanner<'a> {
+    pub fn drain(&self, host: HostId) -> DrainPlan<'a> {
         let view = self.view;
-        let known = view.hosts.get(&host);
-        let departs = known.is_some_and(|host| host.departure().is_some());
-        let asked_at = known.and_then(|host| host.record.as_ref()).map_or(0, |it| it.revision);
-        let tried = given_up(view).filter(|operation| operation.revision > asked_at);
+        let host_view = view.hosts.get(&host);
+        let departs = host_view.is_some_and(|host| host.departure().is_some());
+        let request_revision = host_view
+            .and_then(|host| host.record.as_ref())
+            .map_or(0, |it| it.revision);
+        let tried = aborted_migrations(view).filter(|operation| operation.revision > request_revision);
         let tried: BTreeMap<_, _> = tried.filter_map(|it| Some((it.value.vm()?, &it.value.state))).collect();
-        let mut drain = Drain::default();
-        for (vm, record, _) in living(view).filter(|(.., on)| *on == host) {
+        let mut drain = DrainPlan::default();
+        for (vm, record, _) in active_vms(view).filter(|(.., on)| *on == host) {
             let (id, name) = (record.id(), &record.spec().name);
             let why = match (&vm.migration, tried.get(&id)) {
                 (Some(_), _) => {
@@ -87,17 +100,17 @@ impl<'a> Chooser<'a> {
                         )
                     }
                     Ok(planned) => {
-                        drain.waiting.push(planned);
+                        drain.queued.push(planned);
                         continue;
                     }
                     Err(rejection) => rejection.message,
                 },
             };
-            drain.staying.push((id, why));
+            drain.blocked.push((id, why));
         }
         // A copy of disks can take hours, and must not hold up the VMs that need seconds.
-        let order = |it: &Planned<'_>| (it.sends_disks(view), Reverse(it.record.spec().priority));
-        drain.waiting.sort_by_cached_key(order);
+        let order = |it: &PlannedMigration<'_>| (it.sends_disks(view), Reverse(it.record.spec().priority));
+        drain.queued.sort_by_cached_key(order);
         drain
     }
 }

@@ -23,18 +23,18 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
-use crate::placement::{Asked, Loads, Roll};
-use crate::replicas::{Known, record};
+use crate::placement::{ClusterLoad, PlacementQuery, Scheduler};
+use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::view::{ClusterView, Heard, Stored, VmView};
-use crate::vms::devices::Difference;
-use crate::vms::lifecycle::{Admission, Rejection, admit, refusal};
+use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
+use crate::vms::devices::SpecDiff;
+use crate::vms::lifecycle::{Admission, Rejection, admit, rejection};
 use crate::vms::visible;
 
 /// What a client asks for.
 #[derive(Debug, Clone, Copy)]
-pub struct Request {
+pub struct MigrationRequest {
     pub vm: VmId,
     /// `None`: the best host.
     pub to: Option<HostId>,
@@ -43,50 +43,65 @@ pub struct Request {
 }
 
 /// The record of a migration that may begin, for a VM that [`admit`] has admitted.
-pub fn prepare(view: &ClusterView, heard: &Heard, request: Request) -> Result<Migration, Rejection> {
-    Chooser::new(view, heard, &Roll::of(view, heard), &Loads::of(view)).prepare(request)
+pub fn prepare(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    request: MigrationRequest,
+) -> Result<Migration, Rejection> {
+    MigrationPlanner::new(
+        view,
+        heartbeat_ages,
+        &Scheduler::new(view, heartbeat_ages),
+        &ClusterLoad::new(view),
+    )
+    .prepare(request)
 }
 
 /// Finds destinations for several VMs, on the same load of the hosts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Chooser<'a> {
+pub(crate) struct MigrationPlanner<'a> {
     view: &'a ClusterView,
-    heard: &'a Heard,
-    roll: &'a Roll<'a>,
-    loads: &'a Loads,
+    heartbeat_ages: &'a HeartbeatAges,
+    scheduler: &'a Scheduler<'a>,
+    loads: &'a ClusterLoad,
 }
 
 /// A migration that nobody has asked for, and that may begin.
 #[derive(Debug, Clone)]
-pub(crate) struct Planned<'a> {
+pub(crate) struct PlannedMigration<'a> {
     pub record: &'a VmRecord,
     pub migration: Migration,
     admission: Admission,
 }
 
-impl<'a> Chooser<'a> {
-    pub fn new(view: &'a ClusterView, heard: &'a Heard, roll: &'a Roll<'a>, loads: &'a Loads) -> Self {
+impl<'a> MigrationPlanner<'a> {
+    pub fn new(
+        view: &'a ClusterView,
+        heartbeat_ages: &'a HeartbeatAges,
+        scheduler: &'a Scheduler<'a>,
+        loads: &'a ClusterLoad,
+    ) -> Self {
         Self {
             view,
-            heard,
-            roll,
+            heartbeat_ages,
+            scheduler,
             loads,
         }
     }
 
-    fn ask(&self, record: &VmRecord) -> Option<Asked<'a>> {
-        let asked = self.roll.ask(self.loads, record.id())?;
+    fn query(&self, record: &VmRecord) -> Option<PlacementQuery<'a>> {
+        let query = self.scheduler.query(self.loads, record.id())?;
         Some(match copies_disks(self.view, record) {
-            true => asked.with_copied_disks(),
-            false => asked,
+            true => query.with_copied_disks(),
+            false => query,
         })
     }
 
-    fn prepare(&self, request: Request) -> Result<Migration, Rejection> {
+    fn prepare(&self, request: MigrationRequest) -> Result<Migration, Rejection> {
         let view = self.view;
         let refused = |why: String| {
             let message = format!("VM {} cannot be migrated: {why}", view.vm_name(request.vm));
-            refusal(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
+            rejection(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
         };
         let does_not_run = || refused("it is not running".to_owned());
         let vm = view.vms.get(&request.vm).ok_or_else(does_not_run)?;
@@ -97,8 +112,8 @@ impl<'a> Chooser<'a> {
             return Err(refused("a VM with a TPM supports only cold migration".to_owned()));
         }
         let copies_disks = copies_disks(view, &record.value);
-        let asked = self.ask(&record.value).ok_or_else(does_not_run)?;
-        let to = destination(view, &asked, placement.value.host, request);
+        let query = self.query(&record.value).ok_or_else(does_not_run)?;
+        let to = destination(view, &query, placement.value.host, request);
         let to = to.map_err(|why| refused(why + remedy(record.value.spec(), copies_disks)))?;
         let next = placement.value.next_in(view.settings().recovery.generation, to);
         let side = |placement: plasmavmc_types::Placement, attempt| MigrationSide {
@@ -120,17 +135,17 @@ impl<'a> Chooser<'a> {
     }
 
     /// Makes the same checks as for a client.
-    fn plan(&self, vm: &VmView, record: &'a VmRecord, to: Option<HostId>) -> Result<Planned<'a>, Rejection> {
+    fn plan(&self, vm: &VmView, record: &'a VmRecord, to: Option<HostId>) -> Result<PlannedMigration<'a>, Rejection> {
         let (view, id) = (self.view, record.id());
-        let shown = visible::vm(view, self.heard, id);
-        let admission = admit(OperationKind::Migrate, vm, &view.open_operations(id), &shown)?;
-        let migration = self.prepare(Request {
+        let status = visible::vm(view, self.heartbeat_ages, id);
+        let admission = admit(OperationKind::Migrate, vm, &view.open_operations(id), &status)?;
+        let migration = self.prepare(MigrationRequest {
             vm: id,
             to,
             bandwidth_mb: None,
-            operation: OperationId::decided_at(id, view.revision),
+            operation: OperationId::from_revision(id, view.revision),
         })?;
-        Ok(Planned {
+        Ok(PlannedMigration {
             record,
             migration,
             admission,
@@ -138,7 +153,7 @@ impl<'a> Chooser<'a> {
     }
 }
 
-impl Planned<'_> {
+impl PlannedMigration<'_> {
     pub fn destination(&self) -> HostId {
         self.migration.to.placement.host
     }
@@ -153,13 +168,13 @@ impl Planned<'_> {
         self.admission.step = first_step(view, vm, &self.migration);
         let id = self.migration.operation;
         let operation = self.admission.operation(id, OperationKind::Migrate, vm, name, now_ms);
-        begin(self.admission.into_change(operation), vm, self.migration)
+        begin(self.admission.into_transaction(operation), vm, self.migration)
     }
 }
 
 /// Whether a destination needs a copy of the VM's disks.
 fn copies_disks(view: &ClusterView, vm: &VmRecord) -> bool {
-    view.vms.get(&vm.id()).is_some_and(|vm| vm.copies.is_some()) || record::is_possible(view, vm.spec())
+    view.vms.get(&vm.id()).is_some_and(|vm| vm.replicas.is_some()) || record::can_replicate(view, vm.spec())
 }
 
 /// Whether the destination does not have the disks yet.
@@ -168,18 +183,18 @@ pub(crate) fn sends_disks(view: &ClusterView, vm: VmId, migration: &Migration) -
 }
 
 fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
-    Known::of(view, vm).is_some_and(|known| known.is_there(host))
+    ReplicaSet::of(view, vm).is_some_and(|replicas| replicas.is_in_sync(host))
 }
 
 /// The VMs that may run, with their records and their hosts.
-fn living(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, HostId)> {
-    let may_run = |vm: &&VmView| vm.current_status().is_some() && !visible::runs_nowhere(vm);
+fn active_vms(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, HostId)> {
+    let may_run = |vm: &&VmView| vm.current_status().is_some() && !visible::is_confirmed_stopped(vm);
     let vms = view.vms.values().filter(may_run);
     vms.filter_map(|vm| Some((vm, &vm.record.as_ref()?.value, vm.placement.as_ref()?.value.host)))
 }
 
 /// The migrations that have failed or were cancelled.
-fn given_up(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
+fn aborted_migrations(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
     let has_failed = |it: &Operation| matches!(it.state, OperationState::Failed(_) | OperationState::Cancelled);
     let operations = view.operations.values();
     operations.filter(move |it| it.value.action() == Some(OperationKind::Migrate) && has_failed(&it.value))
@@ -188,26 +203,26 @@ fn given_up(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
 /// The host that was asked for, or the best one. The host of a replica comes first: only the memory has to be sent.
 pub(crate) fn destination(
     view: &ClusterView,
-    asked: &Asked<'_>,
+    query: &PlacementQuery<'_>,
     from: HostId,
-    request: Request,
+    request: MigrationRequest,
 ) -> Result<HostId, String> {
     if request.to == Some(from) {
         return Err(format!("it is already on {}", view.host_name(from)));
     }
-    let is_meant = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
-    let chosen = asked.choose_where(|host| is_meant(host) && has_replica(view, request.vm, host));
-    if let Some(chosen) = chosen.or_else(|| asked.choose_where(is_meant)) {
+    let is_eligible = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
+    let chosen = query.choose_where(|host| is_eligible(host) && has_replica(view, request.vm, host));
+    if let Some(chosen) = chosen.or_else(|| query.choose_where(is_eligible)) {
         return Ok(chosen.host);
     }
-    let verdicts = asked.verdicts().filter(|verdict| is_meant(verdict.host));
-    let told = verdicts.map(|verdict| format!("{}: {}", verdict.host_name, verdict.reasons.join(", ")));
-    let told = told.reduce(|all, next| format!("{all}; {next}"));
-    Err(told.unwrap_or_else(|| "the cluster has no other host".to_owned()))
+    let verdicts = query.evaluate_hosts().filter(|verdict| is_eligible(verdict.host));
+    let reasons = verdicts.map(|verdict| format!("{}: {}", verdict.host_name, verdict.reasons.join(", ")));
+    let reasons = reasons.reduce(|all, next| format!("{all}; {next}"));
+    Err(reasons.unwrap_or_else(|| "the cluster has no other host".to_owned()))
 }
 
 fn remedy(spec: &VmSpec, copies_disks: bool) -> &'static str {
-    match copies_disks || spec.written_disks().next().is_none() {
+    match copies_disks || spec.writable_disks().next().is_none() {
         true => "",
         false => {
             ". To migrate, its disks must all be in shared pools, or all be virtio_blk volumes in \
@@ -217,12 +232,12 @@ fn remedy(spec: &VmSpec, copies_disks: bool) -> &'static str {
 }
 
 /// Refuses to change the machine of a VM while it migrates. Its labels, policies and rules may change.
-pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
+pub fn check_spec_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejection> {
     let (Some(migration), Some(record)) = (&vm.migration, &vm.record) else {
         return Ok(());
     };
     let (has, id) = (record.value.spec(), migration.value.operation);
-    if Difference::between(has, wanted) == Difference::default() && has.copies == wanted.copies {
+    if SpecDiff::between(has, requested) == SpecDiff::default() && has.replicas == requested.replicas {
         return Ok(());
     }
     let message = format!(
@@ -231,7 +246,7 @@ pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
     );
     Err(Rejection {
         operation: Some(id),
-        ..refusal(Code::FailedPrecondition, "VM_MIGRATING", message)
+        ..rejection(Code::FailedPrecondition, "VM_MIGRATING", message)
     })
 }
 
@@ -257,7 +272,7 @@ pub(crate) fn expect_sessions(write: Transaction, migration: &Migration) -> Tran
 }
 
 /// Ends a migration before its commit, with its operation unless that has ended.
-pub fn give_up(
+pub fn abort(
     vm: VmId,
     migration: &Stored<Migration>,
     operation: Option<&Stored<Operation>>,
@@ -268,7 +283,7 @@ pub fn give_up(
     let Some(operation) = operation else { return write };
     let message = format!("{} was not migrated: {why}", operation.value.task.subject());
     let failed = OperationState::Failed(Code::FailedPrecondition.error("MIGRATION_FAILED", message));
-    write.replace_operation(operation, operation.value.moved(failed, "aborted", now_ms))
+    write.replace_operation(operation, operation.value.with_state(failed, "aborted", now_ms))
 }
 
 pub(crate) fn delete(vm: VmId, migration: &Stored<Migration>) -> Transaction {

@@ -1,8 +1,8 @@
 //! Where a VM may go, and who ends its migration. The simulator plays the rest.
 
-use plasmavmc_types::{Departure, HostMode, Leaving, ObservedState, VmSpecFields};
+use plasmavmc_types::{Departure, DeparturePolicy, HostMode, ObservedState, VmSpecFields};
 
-use super::drain::{Fate, fates};
+use super::drain::{DrainState, vm_states};
 use super::*;
 use crate::operations::cancel::cancel;
 use crate::plan::plan;
@@ -15,7 +15,7 @@ fn running(edit: impl FnOnce(&mut VmSpecFields)) -> Cluster {
 }
 
 fn prepared(cluster: &Cluster, vm: u32, to: Option<u32>) -> Result<Migration, String> {
-    let request = Request {
+    let request = MigrationRequest {
         vm: vm_id(vm),
         to: to.map(host_id),
         bandwidth_mb: None,
@@ -62,7 +62,9 @@ fn crowded(sizes: &[u64]) -> Cluster {
 }
 
 fn drained(cluster: Cluster, at_a_time: u8) -> Cluster {
-    cluster.change_host(1, |host| host.with_mode(HostMode::Draining).with_migrations(at_a_time))
+    cluster.change_host(1, |host| {
+        host.with_mode(HostMode::Draining).with_parallel_migrations(at_a_time)
+    })
 }
 
 /// The migrations under way, such as `vm1>h2`.
@@ -76,7 +78,7 @@ fn under_way(cluster: &Cluster) -> Vec<String> {
 
 fn cancelled(mut cluster: Cluster, vm: u32) -> Cluster {
     let (view, id) = (&cluster.view, vm_id(vm));
-    let write = cancel(view.migration_of(id).unwrap(), view.vms.get(&id), NOW_MS).unwrap();
+    let write = cancel(view.migration_operation(id).unwrap(), view.vms.get(&id), NOW_MS).unwrap();
     apply(&mut cluster, &write);
     cluster
 }
@@ -157,8 +159,8 @@ fn a_drain_migrates_the_most_important_vms_first_and_spreads_them() {
 
 #[test]
 fn a_drain_tries_a_vm_once_for_each_request_and_waits_for_room() {
-    let why = |cluster: &Cluster| match fates(&cluster.view, &cluster.heard, host_id(1), NOW_MS).as_slice() {
-        [(_, Fate::Stays(why))] if under_way(cluster).is_empty() => why.clone(),
+    let why = |cluster: &Cluster| match vm_states(&cluster.view, &cluster.heard, host_id(1), NOW_MS).as_slice() {
+        [(_, DrainState::Blocked(why))] if under_way(cluster).is_empty() => why.clone(),
         other => panic!("{other:?}"),
     };
     let closed = crowded(&[2]).mode(2, HostMode::Draining).mode(3, HostMode::Draining);
@@ -173,7 +175,7 @@ fn a_drain_tries_a_vm_once_for_each_request_and_waits_for_room() {
 
 #[test]
 fn guests_are_asked_to_power_off_as_soon_as_none_can_migrate_any_more() {
-    let departing = crowded(&[2]).departing(1, Leaving::Move, NOW_MS + 150_000);
+    let departing = crowded(&[2]).departing(1, DeparturePolicy::Move, NOW_MS + 150_000);
     let departing = departing.change_host(1, |host| {
         let live = Departure {
             migrate_until_ms: NOW_MS + 60_000,
@@ -198,7 +200,7 @@ fn guests_are_asked_to_power_off_as_soon_as_none_can_migrate_any_more() {
 fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
     let check = |cluster: Cluster, expected: &[&str]| {
         let moves = balance::propose(&cluster.view, &cluster.heard);
-        assert_eq!(moves.iter().map(|it| it.gain.as_str()).collect::<Vec<_>>(), expected);
+        assert_eq!(moves.iter().map(|it| it.reason.as_str()).collect::<Vec<_>>(), expected);
         let after = moves.iter().fold(cluster, |cluster, it| {
             let vm = (1..).find(|vm| vm_id(*vm) == it.vm).unwrap();
             let to = (1..).find(|host| host_id(*host) == it.to).unwrap();
@@ -221,7 +223,7 @@ fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
     let mut packed = crowded(&[1, 2, 3]);
     packed
         .view
-        .set(|config| config.placement = crate::stored::PlacementMode::Pack);
+        .edit_settings(|config| config.placement = crate::stored::PlacementMode::Pack);
     check(packed, &[]);
     let prefers =
         |host: &str| running(|vm| (vm.memory_mb, vm.affinity.prefer_hosts) = (2048, vec![host.parse().unwrap()]));
@@ -237,7 +239,9 @@ fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
 fn the_controller_balances_only_if_told_and_no_more_often_than_told() {
     let mut cluster = controlled(crowded(&[1, 2, 3]), NOW_MS);
     assert!(under_way(&cluster).is_empty());
-    cluster.view.set(|config| config.balance_per_hour = 4.try_into().ok());
+    cluster
+        .view
+        .edit_settings(|config| config.balance_per_hour = 4.try_into().ok());
     let first = controlled(cluster, NOW_MS);
     assert_eq!(under_way(&first), ["vm3>h3"]);
     let quarter_ms = balance::HOUR_MS / 4;

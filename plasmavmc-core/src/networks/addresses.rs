@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Checks, Invalid, MacAddress, NetworkAddress, Nic, NicNetwork, Private, ShortName, VmId, VmRecord, VmSpec,
+    MacAddress, NetworkAddress, Nic, NicNetwork, PrivateNetwork, ShortName, ValidationError, Validator, VmId, VmRecord,
+    VmSpec,
 };
 
 use crate::code::Code;
@@ -18,14 +19,19 @@ use crate::vms::visible::is_off;
 /// The specification, with an address for each card in a private network. `vm` is the VM that it is for, if that
 /// exists. `skipped` is how many free addresses are left to other VMs that are created at the same time, if there are
 /// enough.
-pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipped: usize) -> Result<VmSpec, Invalid> {
-    let mut checks = Checks::of("VM spec");
+pub fn with_addresses(
+    view: &ClusterView,
+    spec: &VmSpec,
+    vm: Option<VmId>,
+    skipped: usize,
+) -> Result<VmSpec, ValidationError> {
+    let mut checks = Validator::new("VM spec");
     let owner = |address: &NetworkAddress| {
         let owner = view.addresses.get(address).map(|owner| owner.value);
         owner.filter(|owner| Some(*owner) != vm)
     };
-    let mut taken: BTreeSet<NetworkAddress> = spec.nics.iter().filter_map(Nic::reserved).collect();
-    refuse_taken_macs(view, spec, vm, &mut checks);
+    let mut taken: BTreeSet<NetworkAddress> = spec.nics.iter().filter_map(Nic::reserved_address).collect();
+    check_unique_macs(view, spec, vm, &mut checks);
     let mut nics = spec.nics.clone();
     for (index, nic) in nics.iter_mut().enumerate() {
         let field = format!("nics[{index}].address");
@@ -33,10 +39,10 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
             continue;
         };
         // That a network does not exist is told by its own name.
-        let Some(known) = view.networks.get(network) else {
+        let Some(stored) = view.networks.get(network) else {
             continue;
         };
-        let Some(private) = known.value.private() else {
+        let Some(private) = stored.value.private() else {
             checks.require(nic.address.is_none(), field, || {
                 format!(
                     "is set, but network {network} is not private: its VMs get their addresses from outside the cluster"
@@ -44,17 +50,17 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
             });
             continue;
         };
-        match nic.reserved() {
+        match nic.reserved_address() {
             Some(address) => {
                 let is_repeated = spec.nics[..index]
                     .iter()
-                    .any(|other| other.reserved().as_ref() == Some(&address));
+                    .any(|other| other.reserved_address().as_ref() == Some(&address));
                 let refusal = match is_repeated {
                     true => Some(format!(
                         "is {}, which is already used by another network card of the VM",
                         address.address
                     )),
-                    false => refusal(view, private, &address, owner(&address)),
+                    false => check_address(view, private, &address, owner(&address)),
                 };
                 checks.require(refusal.is_none(), field, || refusal.unwrap_or_default());
             }
@@ -65,12 +71,18 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
                 };
                 let is_free =
                     |address: &NetworkAddress| !taken.contains(address) && !view.addresses.contains_key(address);
-                match private.guests().map(address).filter(is_free).take(skipped + 1).last() {
+                match private
+                    .guest_addresses()
+                    .map(address)
+                    .filter(is_free)
+                    .take(skipped + 1)
+                    .last()
+                {
                     Some(free) => {
                         nic.address = Some(free.address);
                         taken.insert(free);
                     }
-                    None => checks.refuse(
+                    None => checks.reject(
                         field,
                         format!("cannot be assigned: no free address in {}", private.subnet),
                     ),
@@ -83,43 +95,46 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
 }
 
 /// The VMs with a card that has this MAC address.
-pub fn holders_of(view: &ClusterView, mac: MacAddress) -> impl Iterator<Item = VmId> {
+pub fn vms_with_mac(view: &ClusterView, mac: MacAddress) -> impl Iterator<Item = VmId> {
     let has_it = move |record: &&VmRecord| !record.is_deleted() && record.spec().nics.iter().any(|nic| nic.mac == mac);
     view.vm_records().filter(has_it).map(VmRecord::id)
 }
 
 /// A second card with the address of another VM would get its packets. A VM keeps what it has.
-fn refuse_taken_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks: &mut Checks) {
+fn check_unique_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks: &mut Validator) {
     for (index, nic) in spec.nics.iter().enumerate() {
-        let holders: Vec<VmId> = holders_of(view, nic.mac).collect();
+        let holders: Vec<VmId> = vms_with_mac(view, nic.mac).collect();
         if let Some(holder) = holders.first().filter(|_| vm.is_none_or(|vm| !holders.contains(&vm))) {
             let problem = format!(
                 "is {}, which is already used by VM {}: omit it to generate a new one",
                 nic.mac,
                 view.vm_name(*holder)
             );
-            checks.refuse(format!("nics[{index}].mac"), problem);
+            checks.reject(format!("nics[{index}].mac"), problem);
         }
     }
 }
 
 /// The cards that stay and would lose the address that is reserved for them, with this address.
-pub fn moved_cards<'a>(spec: &'a VmSpec, wanted: &'a VmSpec) -> impl Iterator<Item = (&'a ShortName, NetworkAddress)> {
+pub fn readdressed_nics<'a>(
+    spec: &'a VmSpec,
+    requested: &'a VmSpec,
+) -> impl Iterator<Item = (&'a ShortName, NetworkAddress)> {
     spec.nics.iter().filter_map(move |nic| {
-        let address = nic.reserved()?;
-        let next = wanted.nics.iter().find(|next| next.name == nic.name)?;
-        (next.reserved().as_ref() != Some(&address)).then_some((&nic.name, address))
+        let address = nic.reserved_address()?;
+        let next = requested.nics.iter().find(|next| next.name == nic.name)?;
+        (next.reserved_address().as_ref() != Some(&address)).then_some((&nic.name, address))
     })
 }
 
 /// Refuses to change the address of a card unless the VM is off: its guest uses the old one until the next start, and
 /// another VM could get it. A card that is removed leaves the guest at once, so its address is free.
-pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
+pub fn check_address_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejection> {
     let Some(record) = vm.record.as_ref().filter(|_| !is_off(vm)) else {
         return Ok(());
     };
     let spec = record.value.spec();
-    let Some((card, NetworkAddress { address, .. })) = moved_cards(spec, wanted).next() else {
+    let Some((card, NetworkAddress { address, .. })) = readdressed_nics(spec, requested).next() else {
         return Ok(());
     };
     let name = &spec.name;
@@ -127,10 +142,15 @@ pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
         "VM {name} is not stopped, and uses address {address} on network card {card} until its \
          next start: stop the VM first"
     );
-    Err(lifecycle::refusal(Code::FailedPrecondition, "VM_RUNNING", message))
+    Err(lifecycle::rejection(Code::FailedPrecondition, "VM_RUNNING", message))
 }
 
-fn refusal(view: &ClusterView, private: &Private, address: &NetworkAddress, owner: Option<VmId>) -> Option<String> {
+fn check_address(
+    view: &ClusterView,
+    private: &PrivateNetwork,
+    address: &NetworkAddress,
+    owner: Option<VmId>,
+) -> Option<String> {
     let taken = |owner| {
         format!(
             "is {}, which is already used by VM {}",
@@ -138,7 +158,7 @@ fn refusal(view: &ClusterView, private: &Private, address: &NetworkAddress, owne
             view.vm_name(owner)
         )
     };
-    private.refusal(address.address).or_else(|| owner.map(taken))
+    private.check_address(address.address).or_else(|| owner.map(taken))
 }
 
 #[cfg(test)]
@@ -243,7 +263,7 @@ mod tests {
         ];
         for (cards, is_change) in others {
             for (cluster, is_off) in [(&running, false), (&stopping, false), (&stopped, true)] {
-                let refused = refuse_change(&cluster.view.vms[&vm_id(1)], &spec(&cards));
+                let refused = check_address_change(&cluster.view.vms[&vm_id(1)], &spec(&cards));
                 assert_eq!(refused.is_err(), is_change && !is_off, "{cards:?}: {refused:?}");
             }
         }
@@ -251,13 +271,13 @@ mod tests {
 
     #[test]
     fn a_mac_address_belongs_to_one_vm() {
-        let wanted = spec(&[("lan", None)]);
+        let requested = spec(&[("lan", None)]);
         let view = cluster()
-            .with_vm_of(2, |fields| fields.nics.clone_from(&wanted.nics))
+            .with_vm_of(2, |fields| fields.nics.clone_from(&requested.nics))
             .view;
-        assert!(with_addresses(&view, &wanted, Some(vm_id(2)), 0).is_ok());
+        assert!(with_addresses(&view, &requested, Some(vm_id(2)), 0).is_ok());
         for other in [None, Some(vm_id(1))] {
-            let refused = with_addresses(&view, &wanted, other, 0).unwrap_err().to_string();
+            let refused = with_addresses(&view, &requested, other, 0).unwrap_err().to_string();
             assert!(refused.contains("which is already used by VM vm2"), "{refused}");
         }
     }

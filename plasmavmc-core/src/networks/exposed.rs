@@ -11,18 +11,18 @@ use crate::view::ClusterView;
 
 /// Where connections to an exposed port go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target {
+pub struct ForwardTarget {
     pub vm: VmId,
     pub port: NonZeroU16,
 }
 
 /// The ports that every host listens on.
-pub fn targets(view: &ClusterView) -> BTreeMap<NonZeroU16, Target> {
+pub fn targets(view: &ClusterView) -> BTreeMap<NonZeroU16, ForwardTarget> {
     let target = |(port, owner): (&NonZeroU16, VmId)| {
         let record = view.vms.get(&owner)?.record.as_ref()?;
         let mut exposed = record.value.spec().exposed_ports.iter();
         let exposed = exposed.find(|exposed| exposed.port == *port)?;
-        let target = Target {
+        let target = ForwardTarget {
             vm: owner,
             port: exposed.guest_port,
         };
@@ -34,16 +34,16 @@ pub fn targets(view: &ClusterView) -> BTreeMap<NonZeroU16, Target> {
 
 /// The fields with ports that the VM cannot have, and why. The specification has the addresses that the cluster chose.
 /// Ports that the VM had before are accepted.
-pub fn refusals(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
     let mut refusals = Vec::new();
-    let is_private = wanted.nics.iter().any(|nic| nic.address.is_some());
-    if !wanted.exposed_ports.is_empty() && !is_private {
+    let is_private = requested.nics.iter().any(|nic| nic.address.is_some());
+    if !requested.exposed_ports.is_empty() && !is_private {
         let problem = "requires a network card in a private network, such as `--nic network=private`: other \
              network cards are reachable without port forwarding";
         refusals.push(("exposed_ports".to_owned(), problem.to_owned()));
     }
     let had = before.map_or(&[][..], |before| before.exposed_ports.as_slice());
-    for (index, exposed) in wanted.exposed_ports.iter().enumerate() {
+    for (index, exposed) in requested.exposed_ports.iter().enumerate() {
         let port = exposed.port;
         if had.iter().any(|had| had.port == port) {
             continue;
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn a_port_leads_to_the_vm_that_has_it() {
         let mut view = cluster().view;
-        let target = Target {
+        let target = ForwardTarget {
             vm: vm_id(1),
             port: port(80),
         };
@@ -141,8 +141,8 @@ mod tests {
             (&[], &[]),
         ];
         for (ports, expected) in table {
-            let wanted = spec(&view, 2).edit(exposing(ports)).unwrap();
-            let found = refusals(&view, &wanted, Some(&spec(&view, 2)));
+            let requested = spec(&view, 2).edit(exposing(ports)).unwrap();
+            let found = check_ports(&view, &requested, Some(&spec(&view, 2)));
             let found: Vec<String> = found
                 .iter()
                 .map(|(field, problem)| format!("{field} {problem}"))
@@ -153,14 +153,14 @@ mod tests {
             }
         }
         let own = spec(&view, 1);
-        assert!(refusals(&view, &own, Some(&own)).is_empty());
+        assert!(check_ports(&view, &own, Some(&own)).is_empty());
     }
 
     #[test]
     fn a_vm_outside_of_private_networks_has_no_exposed_ports() {
         let view = cluster().view;
-        let wanted = spec(&view, 1).edit(|fields| fields.nics.clear()).unwrap();
-        let found = refusals(&view, &wanted, Some(&spec(&view, 1)));
+        let requested = spec(&view, 1).edit(|fields| fields.nics.clear()).unwrap();
+        let found = check_ports(&view, &requested, Some(&spec(&view, 1)));
         assert_eq!(found.len(), 1);
         assert!(found[0].1.contains("--nic network=private"), "{found:?}");
     }

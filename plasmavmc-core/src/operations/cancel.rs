@@ -4,14 +4,14 @@
 //! Must never: leave a VM wanted on after its start was cancelled, so that it starts later without the user's
 //! knowledge.
 
-use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, PowerWanted, Task, VmRecord};
+use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, OperationState, Task, VmRecord};
 
 use crate::code::Code;
 use crate::migration;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
-use crate::vms::lifecycle::{Rejection, refusal};
+use crate::vms::lifecycle::{Rejection, rejection};
 
 /// Requests the cancellation of an operation; the controller then records that it was cancelled. A VM that was to start
 /// is wanted off from then on.
@@ -28,9 +28,10 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     };
     let migration = vm.and_then(|vm| vm.migration.as_ref());
     if let Some(migration) = migration.filter(|migration| migration.value.operation == *id) {
-        let cancelled = operation
-            .value
-            .moved(OperationState::Cancelled, "the VM stays on the source host", now_ms);
+        let cancelled =
+            operation
+                .value
+                .with_state(OperationState::Cancelled, "the VM stays on the source host", now_ms);
         return Ok(migration::delete(*vm_id, migration).replace_operation(operation, cancelled));
     }
     let why_not = match operation.value.state {
@@ -42,18 +43,19 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
         let message = format!("the {kind} of VM {name} {why_not}");
         return Err(Rejection {
             operation: Some(*id),
-            ..refusal(Code::FailedPrecondition, "NOT_CANCELLABLE", message)
+            ..rejection(Code::FailedPrecondition, "NOT_CANCELLABLE", message)
         });
     }
     let Some(vm) = vm.filter(|vm| kind.starts_vm() && !has_started(vm)) else {
         return Ok(change);
     };
-    let is_wanted = |record: &&Stored<VmRecord>| !record.value.is_deleted() && record.value.power() == PowerWanted::On;
-    let Some(record) = vm.record.as_ref().filter(is_wanted) else {
+    let should_run =
+        |record: &&Stored<VmRecord>| !record.value.is_deleted() && record.value.power() == DesiredPower::On;
+    let Some(record) = vm.record.as_ref().filter(should_run) else {
         return Ok(change);
     };
-    let off = record.value.with_power(PowerWanted::Off);
-    let off = off.map_err(|invalid| refusal(Code::Internal, "VM_RECORD", invalid.to_string()))?;
+    let off = record.value.with_power(DesiredPower::Off);
+    let off = off.map_err(|invalid| rejection(Code::Internal, "VM_RECORD", invalid.to_string()))?;
     Ok(change
         .expect(Key::VmRecord(off.id()), record.revision)
         .expect_seen(Key::Status(off.id()), vm.status.as_ref())
@@ -67,9 +69,9 @@ fn has_started(vm: &VmView) -> bool {
 }
 
 /// The final step of an operation that was cancelled, for people.
-pub(crate) fn cancelled(kind: OperationKind, record: &VmRecord) -> String {
+pub(crate) fn cancelled_step(kind: OperationKind, record: &VmRecord) -> String {
     let name = &record.spec().name;
-    match kind.starts_vm() && record.power() == PowerWanted::Off {
+    match kind.starts_vm() && record.power() == DesiredPower::Off {
         true => format!("VM {name} stays stopped until you start it"),
         false => "cancelled before it started".to_owned(),
     }
@@ -87,10 +89,10 @@ mod tests {
         let mut view = cluster.view;
         let change = cancel(&view.operations[&operation_id(1)], view.vms.get(&vm_id(1)), NOW_MS);
         let change = change.map_err(|rejection| rejection.message)?;
-        assert_eq!(change.unguarded(), []);
+        assert_eq!(change.unguarded_keys(), []);
         assert!(change.apply_to(&mut view, 1000));
         assert!(view.operations[&operation_id(1)].value.cancel_requested);
-        Ok(view.vms[&vm_id(1)].record.as_ref().unwrap().value.power() == PowerWanted::On)
+        Ok(view.vms[&vm_id(1)].record.as_ref().unwrap().value.power() == DesiredPower::On)
     }
 
     #[test]

@@ -11,7 +11,7 @@ pub fn settle(view: &ClusterView, name: &ShortName) -> Transaction {
     let Some(known) = view.environments.get(name) else {
         return Transaction::new();
     };
-    let next = what_exists(view, &known.value);
+    let next = without_missing_objects(view, &known.value);
     let key = Key::Environment(name.clone());
     let write = Transaction::new().expect(key.clone(), known.revision);
     if next.objects.is_empty() && next.scripts.is_empty() {
@@ -22,7 +22,7 @@ pub fn settle(view: &ClusterView, name: &ShortName) -> Transaction {
 }
 
 /// The record without objects that are gone, or that could not be created.
-pub fn what_exists(view: &ClusterView, known: &Environment) -> Environment {
+pub fn without_missing_objects(view: &ClusterView, known: &Environment) -> Environment {
     let has_vm = |id: &VmId| {
         let record = view.vms.get(id).and_then(|vm| vm.record.as_ref());
         record.is_some_and(|record| !record.value.is_deleted())

@@ -15,14 +15,14 @@ pub mod plans;
 pub mod upgrade;
 pub mod workflow;
 
-use plasmavmc_types::{DiskWork, HostId, Operation, OperationError, OperationId, OperationState, Task};
+use plasmavmc_types::{DiskTask, HostId, Operation, OperationError, OperationId, OperationState, Task};
 
 use crate::code::Code;
-use crate::snapshots::AtHome;
+use crate::snapshots::VmDisks;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
-use crate::vms::lifecycle::{Rejection, patience_ms, refusal};
+use crate::vms::lifecycle::{Rejection, default_timeout_ms, rejection};
 use crate::{backups, snapshots};
 
 /// The reasons of [`cancelled`] and [`interrupted`].
@@ -34,7 +34,7 @@ const HOUR_MS: u64 = 3_600_000;
 const GRACE_MS: u64 = 600_000;
 
 /// How work has ended: what it has achieved, for people, or why it has not.
-pub type Outcome = Result<String, OperationError>;
+pub type OperationResult = Result<String, OperationError>;
 
 pub fn cancelled() -> OperationError {
     Code::Aborted.error(CANCELLED, "the operation was cancelled")
@@ -50,9 +50,9 @@ pub fn interrupted() -> OperationError {
 /// The deadline is the last resort. Steps that stall have much shorter timeouts of their own.
 fn timeout_ms(task: &Task) -> u64 {
     match task {
-        Task::Lifecycle { kind, .. } => patience_ms(*kind),
+        Task::Lifecycle { kind, .. } => default_timeout_ms(*kind),
         Task::Disks {
-            work: DiskWork::Snapshot { .. } | DiskWork::Revert { .. },
+            work: DiskTask::Snapshot { .. } | DiskTask::Revert { .. },
             ..
         } => 24 * HOUR_MS,
         // Enough for the first backup of 3 TB at 20 Mbit/s.
@@ -60,7 +60,7 @@ fn timeout_ms(task: &Task) -> u64 {
     }
 }
 
-fn overdue(operation: &Operation, now_ms: u64) -> Option<OperationError> {
+fn deadline_error(operation: &Operation, now_ms: u64) -> Option<OperationError> {
     (1..=now_ms).contains(&operation.deadline_ms).then(|| {
         let hours = operation.deadline_ms.saturating_sub(operation.created_at_ms) / HOUR_MS;
         Code::DeadlineExceeded.error(
@@ -82,21 +82,21 @@ pub fn admit(
         Task::Disks {
             vm,
             name,
-            work: DiskWork::Recreate { .. } | DiskWork::Open { .. } | DiskWork::Import,
+            work: DiskTask::Recreate { .. } | DiskTask::Open { .. } | DiskTask::Import,
         } => {
-            if let Some((other, _)) = snapshots::jobs_of(view, *vm).next() {
+            if let Some((other, _)) = snapshots::disk_jobs(view, *vm).next() {
                 let message = format!("VM {name} is already being created (operation {})", other.id);
-                return Err(refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message));
+                return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message));
             }
             (Transaction::new(), host)
         }
         Task::Disks { vm, work, .. } => {
-            let home = AtHome::of(view, *vm)?;
-            home.admit(work)?;
+            let disks = VmDisks::resolve(view, *vm)?;
+            disks.admit(work)?;
             // It changes nothing, but of two operations that begin at the same time only one is admitted.
-            (home.edit(|_| ()), home.host)
+            (disks.edit(|_| ()), disks.host)
         }
-        Task::Workflow(new) => (workflow::serialize(view, new), host),
+        Task::Workflow(new) => (workflow::conflict_guard(view, new), host),
         _ => (Transaction::new(), host),
     };
     let runner = view.open_epoch(host).map(|epoch| (host, epoch));
@@ -106,7 +106,7 @@ pub fn admit(
             "this operation requires host {}, which is unreachable",
             view.host_name(host)
         );
-        return Err(refusal(Code::FailedPrecondition, "HOST_AWAY", message));
+        return Err(rejection(Code::FailedPrecondition, "HOST_AWAY", message));
     }
     let timeout_ms = timeout_ms(&task);
     Ok(write.create(Operation {
@@ -122,10 +122,10 @@ fn owner(view: &ClusterView, operation: &Operation) -> Option<HostId> {
 }
 
 /// Returns an operation that is open and belongs to this host.
-pub fn owned(view: &ClusterView, id: OperationId, host: HostId) -> Result<&Stored<Operation>, OperationError> {
+pub fn get_owned(view: &ClusterView, id: OperationId, host: HostId) -> Result<&Stored<Operation>, OperationError> {
     let stored = view.operations.get(&id);
     stored
-        .filter(|stored| !stored.value.is_ended() && owner(view, &stored.value) == Some(host))
+        .filter(|stored| !stored.value.is_finished() && owner(view, &stored.value) == Some(host))
         .ok_or_else(interrupted)
 }
 
@@ -140,7 +140,7 @@ pub enum Takeover {
 pub fn takeover(view: &ClusterView, operation: &Operation, host: HostId) -> Option<Takeover> {
     let owner = owner(view, operation);
     match &operation.task {
-        _ if operation.is_ended() => None,
+        _ if operation.is_finished() => None,
         Task::Lifecycle { .. } => None,
         Task::Workflow(_) => {
             let is_free = owner.is_none() && view.open_epoch(host).is_some();
@@ -148,7 +148,7 @@ pub fn takeover(view: &ClusterView, operation: &Operation, host: HostId) -> Opti
         }
         _ if owner != Some(host) => None,
         Task::Disks {
-            work: DiskWork::Import | DiskWork::Export,
+            work: DiskTask::Import | DiskTask::Export,
             ..
         } => Some(Takeover::Fail),
         Task::Disks { .. } | Task::Repository { .. } if operation.state == OperationState::Pending => {
@@ -164,7 +164,9 @@ pub fn claim(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> 
     takeover(view, &stored.value, host)?;
     let next = Operation {
         runner: Some((host, view.open_epoch(host)?)),
-        ..stored.value.moved(OperationState::Running, &stored.value.step, now_ms)
+        ..stored
+            .value
+            .with_state(OperationState::Running, &stored.value.step, now_ms)
     };
     Some(Transaction::new().replace_operation(stored, next))
 }
@@ -174,20 +176,20 @@ pub fn interruption(operation: &Operation, now_ms: u64) -> Option<OperationError
     operation
         .cancel_requested
         .then(cancelled)
-        .or_else(|| overdue(operation, now_ms))
+        .or_else(|| deadline_error(operation, now_ms))
 }
 
 /// Returns the comparison that every commit on behalf of an operation includes.
 pub fn guard(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> Result<Transaction, OperationError> {
-    let stored = owned(view, id, host)?;
-    let guard = Transaction::new().expect(Key::of_operation(&stored.value), stored.revision);
+    let stored = get_owned(view, id, host)?;
+    let guard = Transaction::new().expect(Key::for_operation(&stored.value), stored.revision);
     interruption(&stored.value, now_ms).map_or(Ok(guard), Err)
 }
 
 /// Why the controller ends an operation in place of its host.
-pub(crate) fn orphaned(view: &ClusterView, operation: &Operation, now_ms: u64) -> Option<OperationError> {
+pub(crate) fn orphan_error(view: &ClusterView, operation: &Operation, now_ms: u64) -> Option<OperationError> {
     match (&operation.task, operation.host()) {
-        _ if operation.is_ended() => None,
+        _ if operation.is_finished() => None,
         (Task::Lifecycle { .. }, _) => None,
         (_, Some(host)) if owner(view, operation).is_none() && operation.workflow().is_none() => {
             let message = format!(
@@ -196,27 +198,27 @@ pub(crate) fn orphaned(view: &ClusterView, operation: &Operation, now_ms: u64) -
             );
             Some(Code::Aborted.error(HOST_LOST, message))
         }
-        _ => overdue(operation, now_ms.saturating_sub(GRACE_MS)),
+        _ => deadline_error(operation, now_ms.saturating_sub(GRACE_MS)),
     }
 }
 
 /// Ends an operation, together with the records that its end affects.
-pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &Outcome, now_ms: u64) -> Transaction {
+pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &OperationResult, now_ms: u64) -> Transaction {
     let operation = &stored.value;
-    let mut ended = operation.moved(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
+    let mut ended = operation.with_state(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
     let write = match (&mut ended.task, outcome) {
         (Task::Workflow(ended), _) => workflow::close(view, ended, now_ms),
         (Task::ApplyEnvironment { environment }, _) => environments::settle(view, environment),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
         (task, Err(error)) if error.reason != HOST_LOST => {
-            backups::note_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)
+            backups::record_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)
         }
         _ => Transaction::new(),
     };
     write.replace_operation(stored, ended)
 }
 
-fn state_after(outcome: &Outcome) -> OperationState {
+fn state_after(outcome: &OperationResult) -> OperationState {
     match outcome {
         Ok(_) => OperationState::Done,
         Err(error) if error.reason == CANCELLED => OperationState::Cancelled,
@@ -225,7 +227,7 @@ fn state_after(outcome: &Outcome) -> OperationState {
 }
 
 /// `None` while the operation is open.
-pub fn outcome(operation: &Operation) -> Option<Outcome> {
+pub fn outcome(operation: &Operation) -> Option<OperationResult> {
     match &operation.state {
         OperationState::Pending | OperationState::Running => None,
         OperationState::Done => Some(Ok(operation.step.clone())),

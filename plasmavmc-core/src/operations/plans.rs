@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use plasmavmc_types::{
-    GuestPatch, HostId, OperationKind, PatchProgress, Probe, RebootPolicy, VmId, VmName, VmRecord, WorkAction,
+    GuestPatch, HostId, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, VmId, VmName, VmRecord, WorkAction,
     Workflow, WorkflowKind,
 };
 
-use super::workflow::{Builder, end_item};
-use crate::images::original;
+use super::workflow::{WorkflowBuilder, end_item};
+use crate::images::source_disk;
 use crate::migration::balance;
-use crate::view::{ClusterView, Heard};
+use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::lifecycle::Rejection;
 use crate::vms::visible;
 
@@ -20,10 +20,10 @@ const PARALLEL_COPIES: usize = 4;
 const PARALLEL_DRY_RUNS: usize = 4;
 
 /// A VM, after the length of the longest chain of dependencies below it.
-pub type Ranked<'a> = (usize, &'a VmRecord);
+pub type RankedVm<'a> = (usize, &'a VmRecord);
 
 /// Sorts VMs by their dependencies, also those through VMs that are not selected, and then by priority and name.
-pub fn in_dependency_order(view: &ClusterView, is_selected: impl Fn(&VmRecord) -> bool) -> Vec<Ranked<'_>> {
+pub fn in_dependency_order(view: &ClusterView, is_selected: impl Fn(&VmRecord) -> bool) -> Vec<RankedVm<'_>> {
     let mut levels: BTreeMap<VmId, usize> = BTreeMap::new();
     // The number of rounds is limited, because dependencies may form a cycle.
     for _ in view.vm_records() {
@@ -44,12 +44,12 @@ pub fn in_dependency_order(view: &ClusterView, is_selected: impl Fn(&VmRecord) -
     let selected = view
         .vm_records()
         .filter(|record| !record.is_deleted() && is_selected(record));
-    let mut ranked: Vec<Ranked<'_>> = selected.map(|record| (levels[&record.id()], record)).collect();
+    let mut ranked: Vec<RankedVm<'_>> = selected.map(|record| (levels[&record.id()], record)).collect();
     ranked.sort_by_key(|(level, record)| (*level, Reverse(record.spec().priority), &record.spec().name));
     ranked
 }
 
-fn subject_of(vms: &[Ranked<'_>]) -> String {
+fn subject_of(vms: &[RankedVm<'_>]) -> String {
     match vms {
         [(_, only)] => only.spec().name.to_string(),
         vms => format!("{} VMs", vms.len()),
@@ -62,11 +62,16 @@ pub struct PowerOptions {
     pub kind: OperationKind,
     pub timeout_s: u32,
     /// What each guest has to pass before the next VM.
-    pub probes: Vec<Probe>,
+    pub probes: Vec<ReadinessProbe>,
     pub probe_timeout_s: u32,
 }
 
-pub fn power(mut items: Builder<'_>, view: &ClusterView, mut vms: Vec<Ranked<'_>>, options: &PowerOptions) -> Workflow {
+pub fn power(
+    mut items: WorkflowBuilder<'_>,
+    view: &ClusterView,
+    mut vms: Vec<RankedVm<'_>>,
+    options: &PowerOptions,
+) -> Workflow {
     let PowerOptions { kind, timeout_s, .. } = *options;
     if matches!(kind, OperationKind::Stop { .. }) {
         vms.reverse();
@@ -97,7 +102,7 @@ pub fn power(mut items: Builder<'_>, view: &ClusterView, mut vms: Vec<Ranked<'_>
 
 /// Stops a VM, moves it, and starts it again: on its old host, if the move fails.
 pub fn cold_migration(
-    mut items: Builder<'_>,
+    mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     vm: VmId,
     to: Option<HostId>,
@@ -111,8 +116,8 @@ pub fn cold_migration(
     items.build(WorkflowKind::Lifecycle(OperationKind::Migrate), name, 1)
 }
 
-pub fn balance(mut items: Builder<'_>, view: &ClusterView, heard: &Heard) -> Workflow {
-    for proposal in balance::propose(view, heard) {
+pub fn balance(mut items: WorkflowBuilder<'_>, view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Workflow {
+    for proposal in balance::propose(view, heartbeat_ages) {
         items.then(
             view.vm_name(proposal.vm),
             WorkAction::Migrate {
@@ -127,15 +132,15 @@ pub fn balance(mut items: Builder<'_>, view: &ClusterView, heard: &Heard) -> Wor
 
 /// Copies the disks of a VM into temporary images, and creates VMs from these.
 pub fn clone(
-    mut items: Builder<'_>,
+    mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     source: &VmRecord,
     names: &[VmName],
     powered_off: bool,
 ) -> Result<Workflow, Rejection> {
     let spec = source.spec();
-    for disk in spec.written_disks() {
-        original(view, source.id(), disk.name.as_str())?;
+    for disk in spec.writable_disks() {
+        source_disk(view, source.id(), disk.name.as_str())?;
         items
             .then(
                 &spec.name,
@@ -181,7 +186,7 @@ pub struct PatchOptions {
 }
 
 /// Each level of dependencies is a stage, so a VM never changes together with one that it depends on.
-pub fn patch(mut items: Builder<'_>, mut vms: Vec<Ranked<'_>>, options: PatchOptions) -> Workflow {
+pub fn patch(mut items: WorkflowBuilder<'_>, mut vms: Vec<RankedVm<'_>>, options: PatchOptions) -> Workflow {
     let is_client = |record: &VmRecord| Some(record.id()) == options.client_vm;
     let last_stage = vms.last().map_or(0, |(level, _)| level + 1);
     vms.sort_by_key(|(_, record)| is_client(record));

@@ -1,9 +1,9 @@
 use plasmavmc_types::{
-    Dependency, DependencyReached, Image, ImageName, OperationKind, RebootPolicy, Requester, Role, Workflow,
+    Dependency, DependencyCondition, Image, ImageName, OperationKind, RebootPolicy, Requester, Role, Workflow,
 };
 
 use super::plans::{PatchOptions, PowerOptions};
-use super::workflow::{Builder, Next};
+use super::workflow::{WorkflowBuilder, WorkflowDecision};
 use super::*;
 use crate::samples::{Cluster, NOW_MS, host_id, image, operation_id, vm_id};
 
@@ -12,7 +12,7 @@ fn shop() -> Cluster {
     let needs = |vm| {
         vec![Dependency {
             vm: vm_id(vm),
-            until: DependencyReached::Running,
+            until: DependencyCondition::Running,
         }]
     };
     Cluster::of_hosts(2)
@@ -22,9 +22,9 @@ fn shop() -> Cluster {
         .with_vm_of(1, |spec| spec.depends_on = needs(3))
 }
 
-fn planned(plan: impl FnOnce(Builder<'_>, &ClusterView) -> Workflow) -> Operation {
+fn planned(plan: impl FnOnce(WorkflowBuilder<'_>, &ClusterView) -> Workflow) -> Operation {
     let mut ids = (100..).map(operation_id);
-    let workflow = plan(Builder::new(&mut || ids.next().unwrap()), &shop().view);
+    let workflow = plan(WorkflowBuilder::new(&mut || ids.next().unwrap()), &shop().view);
     Operation::new(operation_id(1), Task::Workflow(workflow), NOW_MS, HOUR_MS)
 }
 
@@ -44,8 +44,8 @@ fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
     let mut rounds = Vec::new();
     loop {
         let items = match workflow::next(&operation, NOW_MS) {
-            Next::Run(items) => items,
-            Next::End(outcome) => {
+            WorkflowDecision::Run(items) => items,
+            WorkflowDecision::End(outcome) => {
                 return format!(
                     "{} => {}",
                     rounds.join("; "),
@@ -55,7 +55,7 @@ fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
         };
         let mut round = Vec::new();
         for item in items {
-            let name = format!("{} {}", item.action.word(), item.subject);
+            let name = format!("{} {}", item.action.verb(), item.subject);
             operation.cancel_requested |= cancels && name == trouble;
             let outcome = if name == trouble && !cancels {
                 Err(Code::Internal.error("TEST", "broken"))
@@ -140,7 +140,7 @@ fn only_a_workflow_survives_its_process_and_its_host() {
             let operation = &view.operations[&operation_id(id)].value;
             (
                 takeover(view, operation, host_id(host)),
-                orphaned(view, operation, NOW_MS).is_some(),
+                orphan_error(view, operation, NOW_MS).is_some(),
             )
         })
     };
@@ -160,7 +160,7 @@ fn the_host_ends_an_operation_at_its_deadline_and_the_controller_later() {
     let ends = |operation: &Operation, at_ms| {
         (
             interruption(operation, at_ms).is_some(),
-            orphaned(&shop().view, operation, at_ms).is_some(),
+            orphan_error(&shop().view, operation, at_ms).is_some(),
         )
     };
     assert_eq!(ends(&operation, NOW_MS + HOUR_MS - 1), (false, false));
@@ -173,7 +173,7 @@ fn the_host_ends_an_operation_at_its_deadline_and_the_controller_later() {
 #[test]
 fn temporary_images_go_with_their_workflow() {
     let mut view = shop().with_job(1, 1, |it| it.task = patch(None).task).view;
-    let [needed, abandoned] = [100, 999].map(|item| ImageName::of_copy(operation_id(item)));
+    let [needed, abandoned] = [100, 999].map(|item| ImageName::temporary(operation_id(item)));
     for name in [
         needed.clone(),
         abandoned.clone(),
@@ -198,7 +198,7 @@ fn a_guest_is_patched_by_one_workflow_at_a_time_and_for_no_user_who_is_gone() {
         Some(operation_id(1))
     );
     let may = |name: &str| {
-        workflow::rights(
+        workflow::permissions(
             &view,
             Some(&Requester {
                 name: name.to_owned(),
@@ -214,7 +214,7 @@ fn a_guest_is_patched_by_one_workflow_at_a_time_and_for_no_user_who_is_gone() {
 #[test]
 fn of_two_patches_that_are_admitted_at_once_one_is_decided_again() {
     let mut view = shop().view;
-    view.set(|_| ());
+    view.edit_settings(|_| ());
     let [first, second] =
         [1, 2].map(|id| admit(&view, operation_id(id), patch(None).task, host_id(id), NOW_MS).unwrap());
     assert!(first.apply_to(&mut view, 1000) && !second.holds_in(&view));

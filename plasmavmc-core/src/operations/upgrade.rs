@@ -6,26 +6,27 @@
 //! Must never: begin with a host before the cluster has recovered from the last one.
 
 use plasmavmc_types::{
-    AttemptId, HostId, HostMode, HostUpgrade, ObservedState, PowerWanted, UpgradePhase, UpgradeProgress, VmId,
+    AttemptId, DesiredPower, HostId, HostMode, HostUpgrade, ObservedState, UpgradePhase, UpgradeProgress, VmId,
     VmRecord, VmState,
 };
 
-use crate::replicas::{COPIES, Known};
-use crate::view::{ClusterView, Heard};
+use crate::replicas::{MIN_REPLICAS, ReplicaSet};
+use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible;
 
 fn is_protected(view: &ClusterView, vm: VmId) -> bool {
-    Known::of(view, vm).is_some_and(|known| view.hosts.keys().filter(|host| known.is_there(**host)).count() >= COPIES)
+    ReplicaSet::of(view, vm)
+        .is_some_and(|known| view.hosts.keys().filter(|host| known.is_in_sync(**host)).count() >= MIN_REPLICAS)
 }
 
 /// `None`: somebody has stopped or deleted the VM.
-fn wanted_on(view: &ClusterView, vm: VmId) -> Option<&VmRecord> {
+fn record_if_desired_on(view: &ClusterView, vm: VmId) -> Option<&VmRecord> {
     let record = &view.vms.get(&vm)?.record.as_ref()?.value;
-    (record.power() == PowerWanted::On && !record.is_deleted()).then_some(record)
+    (record.power() == DesiredPower::On && !record.is_deleted()).then_some(record)
 }
 
 /// Returns the host and the attempt of a VM that has a QEMU.
-pub fn running_at(view: &ClusterView, vm: VmId) -> Option<(HostId, AttemptId)> {
+pub fn running_attempt(view: &ClusterView, vm: VmId) -> Option<(HostId, AttemptId)> {
     let known = view.vms.get(&vm)?;
     let status = &known.current_status()?.value;
     matches!(status.state, ObservedState::Running | ObservedState::Paused { .. })
@@ -34,8 +35,8 @@ pub fn running_at(view: &ClusterView, vm: VmId) -> Option<(HostId, AttemptId)> {
 
 /// Names the first of these VMs whose replica is not in sync.
 pub fn missing_replica(view: &ClusterView, vms: impl IntoIterator<Item = VmId>) -> Option<String> {
-    let mut records = vms.into_iter().filter_map(|vm| wanted_on(view, vm));
-    let record = records.find(|record| record.spec().copies > 1 && !is_protected(view, record.id()))?;
+    let mut records = vms.into_iter().filter_map(|vm| record_if_desired_on(view, vm));
+    let record = records.find(|record| record.spec().replicas > 1 && !is_protected(view, record.id()))?;
     Some(format!("the replica of VM {} is not in sync", record.spec().name))
 }
 
@@ -47,19 +48,22 @@ pub fn risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> 
     }
     missing_replica(
         view,
-        view.vms.keys().copied().filter(|vm| running_at(view, *vm).is_some()),
+        view.vms
+            .keys()
+            .copied()
+            .filter(|vm| running_attempt(view, *vm).is_some()),
     )
 }
 
 /// Names a guest that has not run on through the installation.
-pub fn harmed_guest(view: &ClusterView, heard: &Heard, upgrade: &HostUpgrade) -> Option<String> {
+pub fn disrupted_guest(view: &ClusterView, heartbeat_ages: &HeartbeatAges, upgrade: &HostUpgrade) -> Option<String> {
     upgrade.progress.guests.iter().find_map(|(vm, attempt)| {
-        let name = &wanted_on(view, *vm)?.spec().name;
-        let shown = visible::vm(view, heard, *vm);
-        if !matches!(shown.state, VmState::Running | VmState::Paused) {
-            return Some(format!("VM {name} is not running: {}", shown.reason));
+        let name = &record_if_desired_on(view, *vm)?.spec().name;
+        let status = visible::vm(view, heartbeat_ages, *vm);
+        if !matches!(status.state, VmState::Running | VmState::Paused) {
+            return Some(format!("VM {name} is not running: {}", status.reason));
         }
-        (running_at(view, *vm) != Some((upgrade.host, *attempt)))
+        (running_attempt(view, *vm) != Some((upgrade.host, *attempt)))
             .then(|| format!("VM {name} was restarted or moved during the upgrade"))
     })
 }
@@ -68,7 +72,7 @@ pub fn harmed_guest(view: &ClusterView, heard: &Heard, upgrade: &HostUpgrade) ->
 pub fn advance(view: &ClusterView, upgrade: &HostUpgrade) -> UpgradeProgress {
     let mut next = upgrade.progress.clone();
     let guests = view.vms.keys().filter_map(|vm| {
-        let (host, attempt) = running_at(view, *vm)?;
+        let (host, attempt) = running_attempt(view, *vm)?;
         (host == upgrade.host).then_some((*vm, attempt))
     });
     next.guests = guests.collect();

@@ -10,13 +10,13 @@ use plasmavmc_types::{
     VmId, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 
-use super::{Outcome, cancel, cancelled, interruption, state_after};
+use super::{OperationResult, cancel, cancelled, interruption, state_after};
 use crate::access::scope::Scope;
 use crate::code::Code;
 use crate::stored::{DroppedImage, Entry, Key};
-use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
+use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::ClusterView;
-use crate::vms::lifecycle::{Rejection, refusal};
+use crate::vms::lifecycle::{Rejection, rejection};
 
 const MAX_OPEN_PER_REQUESTER: usize = 64;
 const MAX_RESULT_BYTES: usize = 256;
@@ -24,12 +24,12 @@ const MAX_RESULT_BYTES: usize = 256;
 const MAX_RECORD_BYTES: usize = 384 << 10;
 
 /// Collects the items of a new workflow.
-pub struct Builder<'a> {
+pub struct WorkflowBuilder<'a> {
     new_id: &'a mut dyn FnMut() -> OperationId,
     items: Vec<WorkItem>,
 }
 
-impl<'a> Builder<'a> {
+impl<'a> WorkflowBuilder<'a> {
     pub fn new(new_id: &'a mut dyn FnMut() -> OperationId) -> Self {
         Self {
             new_id,
@@ -72,35 +72,35 @@ pub fn check(view: &ClusterView, workflow: &Workflow, requester: Option<&Request
     if open().filter(|(it, _)| it.requester.as_ref() == requester).count() >= MAX_OPEN_PER_REQUESTER {
         let message =
             format!("you have {MAX_OPEN_PER_REQUESTER} operations in progress: wait for some, or cancel them");
-        return Err(refusal(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
+        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
     }
     // JSON may escape every byte of a result.
     let bytes = serde_json::to_vec(workflow).unwrap_or_default().len() + workflow.items.len() * 2 * MAX_RESULT_BYTES;
     if bytes > MAX_RECORD_BYTES {
         let message = format!(
             "the {} of {} is too large for one operation: select fewer VMs",
-            workflow.kind.word(),
+            workflow.kind.as_str(),
             workflow.subject
         );
-        return Err(refusal(Code::ResourceExhausted, "TOO_LARGE", message));
+        return Err(rejection(Code::ResourceExhausted, "TOO_LARGE", message));
     }
     let Some((other, _)) = open().find(|(_, other)| conflicts(workflow, other)) else {
         return Ok(());
     };
     let message = format!(
         "another {} is in progress (operation {}): wait for it, or cancel it",
-        other.task.word(),
+        other.task.verb(),
         other.id
     );
     Err(Rejection {
         operation: Some(other.id),
-        ..refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+        ..rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
     })
 }
 
 fn conflicts(one: &Workflow, other: &Workflow) -> bool {
     let patched = |workflow: &Workflow| -> BTreeSet<VmId> {
-        let open = workflow.items.iter().filter(|item| !item.state.is_ended());
+        let open = workflow.items.iter().filter(|item| !item.state.is_finished());
         open.filter(|item| matches!(&item.action, WorkAction::Patch(patch) if !patch.is_dry_run))
             .filter_map(|item| item.action.vm())
             .collect()
@@ -110,18 +110,18 @@ fn conflicts(one: &Workflow, other: &Workflow) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum WorkflowDecision {
     /// The items that should be running now, including those that have begun.
     Run(Vec<WorkItem>),
-    End(Outcome),
+    End(OperationResult),
 }
 
-pub fn next(operation: &Operation, now_ms: u64) -> Next {
+pub fn next(operation: &Operation, now_ms: u64) -> WorkflowDecision {
     let (items, parallel) = operation
         .workflow()
         .map_or((&[][..], 1), |it| (&it.items, it.parallel.max(1)));
     if items.iter().all(|item| item.state == OperationState::Done) {
-        return Next::End(Ok(String::new()));
+        return WorkflowDecision::End(Ok(String::new()));
     }
     let halt = items
         .iter()
@@ -133,7 +133,7 @@ pub fn next(operation: &Operation, now_ms: u64) -> Next {
         .filter(|item| item.state == OperationState::Pending && (halt.is_none() || item.is_cleanup));
     let open = running.chain(pending);
     match open.clone().map(|item| item.stage).min() {
-        Some(stage) => Next::Run(
+        Some(stage) => WorkflowDecision::Run(
             open.filter(|item| item.stage == stage)
                 .take(parallel)
                 .cloned()
@@ -149,7 +149,7 @@ pub fn next(operation: &Operation, now_ms: u64) -> Next {
             {
                 error.message = format!("{error}; the cleanup also {cleanup}");
             }
-            Next::End(Err(error))
+            WorkflowDecision::End(Err(error))
         }
     }
 }
@@ -173,7 +173,7 @@ pub fn item_mut(operation: &mut Operation, id: OperationId) -> Option<&mut WorkI
 }
 
 /// Records the end of an item. Its result may contain the output of a guest.
-pub fn end_item(item: &mut WorkItem, outcome: &Outcome) {
+pub fn end_item(item: &mut WorkItem, outcome: &OperationResult) {
     let result = outcome.as_deref().unwrap_or_default();
     item.result = result[..result.floor_char_boundary(MAX_RESULT_BYTES)].replace(char::is_control, " ");
     item.state = state_after(outcome);
@@ -190,7 +190,7 @@ pub fn is_transient(error: &OperationError) -> bool {
 }
 
 /// The rights with which an item runs: those that the requester has now, and at most the role of the request.
-pub fn rights(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) -> Result<(Role, Scope), Rejection> {
+pub fn permissions(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) -> Result<(Role, Scope), Rejection> {
     let Some(requester) = requester else {
         return Ok((Role::Admin, Scope::All));
     };
@@ -200,9 +200,9 @@ pub fn rights(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) ->
     };
     match view.users.get(&name).map(|user| &user.value) {
         Some(user) if !user.is_expired(now_ms) && user.role >= requester.role => {
-            Ok((requester.role, Scope::of(&name, user)))
+            Ok((requester.role, Scope::for_user(&name, user)))
         }
-        _ => Err(refusal(
+        _ => Err(rejection(
             Code::PermissionDenied,
             "USER_CHANGED",
             "the user who requested this operation no longer has permission for it".to_owned(),
@@ -236,7 +236,7 @@ pub(crate) fn children(view: &ClusterView) -> BTreeSet<OperationId> {
 }
 
 /// Rewrites the settings unchanged for kinds that can conflict, so that two servers do not both admit one.
-pub(super) fn serialize(view: &ClusterView, workflow: &Workflow) -> Transaction {
+pub(super) fn conflict_guard(view: &ClusterView, workflow: &Workflow) -> Transaction {
     let can_conflict = matches!(
         workflow.kind,
         WorkflowKind::Upgrade | WorkflowKind::Balance | WorkflowKind::Patch
@@ -257,7 +257,7 @@ fn open_items(view: &ClusterView) -> impl Iterator<Item = (&Operation, &WorkItem
 /// The VMs that workflows are going to create, each with its name and the workflow.
 pub fn planned_vms(view: &ClusterView) -> impl Iterator<Item = (VmId, &str, &Operation)> {
     open_items(view).filter_map(|(operation, item)| match item.action {
-        WorkAction::CreateVm { vm, .. } | WorkAction::CloneVm { vm, .. } if !item.state.is_ended() => {
+        WorkAction::CreateVm { vm, .. } | WorkAction::CloneVm { vm, .. } if !item.state.is_finished() => {
             Some((vm, item.subject.as_str(), operation))
         }
         _ => None,
@@ -282,8 +282,8 @@ pub(super) fn close(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) ->
     });
     let open = children
         .filter_map(|id| view.operations.get(&id?))
-        .filter(|child| !child.value.is_ended());
-    let deletions = delete_copies(view, |id| workflow.items.iter().any(|item| item.id == id), now_ms);
+        .filter(|child| !child.value.is_finished());
+    let deletions = delete_temporary_images(view, |id| workflow.items.iter().any(|item| item.id == id), now_ms);
     open.filter_map(|child| cancel::cancel(child, None, now_ms).ok())
         .fold(deletions, Transaction::and)
 }
@@ -293,27 +293,27 @@ pub(crate) fn sweep(view: &ClusterView, now_ms: u64) -> Transaction {
     let is_abandoned = |id| open_items(view).all(|(_, item)| item.id != id);
     let copying = view.operations.values().filter(|stored| {
         let copy = &stored.value;
-        !copy.is_ended()
+        !copy.is_finished()
             && !copy.cancel_requested
             && copy
                 .task
                 .image()
-                .and_then(ImageName::copied_by)
+                .and_then(ImageName::clone_item)
                 .is_some_and(is_abandoned)
     });
     let cancellations = copying
-        .take(OPERATIONS_AT_ONCE)
+        .take(MAX_OPERATIONS_PER_TXN)
         .filter_map(|stored| cancel::cancel(stored, None, now_ms).ok());
-    cancellations.fold(delete_copies(view, is_abandoned, now_ms), Transaction::and)
+    cancellations.fold(delete_temporary_images(view, is_abandoned, now_ms), Transaction::and)
 }
 
-fn delete_copies(view: &ClusterView, is_meant: impl Fn(OperationId) -> bool, now_ms: u64) -> Transaction {
+fn delete_temporary_images(view: &ClusterView, predicate: impl Fn(OperationId) -> bool, now_ms: u64) -> Transaction {
     let copies = view
         .images
         .values()
-        .filter(|image| image.value.name.copied_by().is_some_and(&is_meant));
+        .filter(|image| image.value.name.clone_item().is_some_and(&predicate));
     let mut write = Transaction::new();
-    for copy in copies.take(OPERATIONS_AT_ONCE) {
+    for copy in copies.take(MAX_OPERATIONS_PER_TXN) {
         let (key, digest) = (Key::Image(copy.value.name.clone()), copy.value.digest);
         write = write.expect(key.clone(), copy.revision).delete(key);
         // Equal disks share one file. Hosts keep it while another image or a VM uses it.

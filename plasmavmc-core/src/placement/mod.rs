@@ -14,55 +14,55 @@ mod size;
 use plasmavmc_types::{HostId, VmId};
 
 use crate::stored::PlacementMode;
-use crate::view::{ClusterView, Heard};
+use crate::view::{ClusterView, HeartbeatAges};
 
-pub use load::Loads;
-pub use size::too_large;
+pub use load::ClusterLoad;
+pub use size::check_size;
 
-use fit::{Asking, Candidate};
+use fit::{HostCandidate, VmConstraints};
 
 /// How many hosts are listed in a message that says why a VM fits nowhere.
-const NAMED: usize = 16;
+const MAX_LISTED_HOSTS: usize = 16;
 
 /// The result of checking a VM against one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct HostFit {
     pub host: HostId,
     pub host_name: String,
     /// Why the VM does not fit; empty: it fits.
     pub reasons: Vec<String>,
     /// The host may be gone. It is chosen only if no other host fits.
-    pub is_doubtful: bool,
+    pub is_suspect: bool,
     /// How many of the VM's preferences the host does not meet. Hosts with the fewest are chosen first.
-    pub dislikes: usize,
+    pub unmet_preferences: usize,
     /// Among hosts that fit equally well, the one with the highest score is chosen.
     pub score: i64,
 }
 
-impl Verdict {
+impl HostFit {
     pub fn fits(&self) -> bool {
         self.reasons.is_empty()
     }
 }
 
 /// Checks a VM against every host, in the order of host names.
-pub fn verdicts(view: &ClusterView, heard: &Heard, vm: VmId) -> Vec<Verdict> {
-    let (roll, loads) = (Roll::of(view, heard), Loads::of(view));
-    let asked = roll.ask(&loads, vm);
-    asked.map_or_else(Vec::new, |asked| asked.verdicts().collect())
+pub fn evaluate_hosts(view: &ClusterView, heartbeat_ages: &HeartbeatAges, vm: VmId) -> Vec<HostFit> {
+    let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
+    let query = scheduler.query(&loads, vm);
+    query.map_or_else(Vec::new, |query| query.evaluate_hosts().collect())
 }
 
 /// The pools and networks that a VM needs for its next start and its host does not have now.
-pub fn lacks_at_home(view: &ClusterView, vm: VmId) -> Vec<String> {
+pub fn missing_host_resources(view: &ClusterView, vm: VmId) -> Vec<String> {
     let mut reasons = Vec::new();
-    let Some(known) = view.vms.get(&vm) else {
+    let Some(entry) = view.vms.get(&vm) else {
         return reasons;
     };
-    let host = known.placement.as_ref().and_then(|at| view.hosts.get(&at.value.host));
+    let host = entry.placement.as_ref().and_then(|at| view.hosts.get(&at.value.host));
     let host = host.and_then(|host| Some((host.record.as_ref()?, host.heartbeat.as_ref()?)));
-    if let (Some(vm), Some((record, heartbeat))) = (&known.record, host) {
-        let loads = Loads::of(view);
-        Asking::of(view, &Heard::default(), &loads, &vm.value).lacks(
+    if let (Some(vm), Some((record, heartbeat))) = (&entry.record, host) {
+        let loads = ClusterLoad::new(view);
+        VmConstraints::new(view, &HeartbeatAges::default(), &loads, &vm.value).check_pools_and_networks(
             record.value.name(),
             &heartbeat.value,
             &mut |reason| {
@@ -75,140 +75,156 @@ pub fn lacks_at_home(view: &ClusterView, vm: VmId) -> Vec<String> {
 
 /// All hosts in the order of their names, collected once for many VMs.
 #[derive(Debug)]
-pub struct Roll<'a> {
+pub struct Scheduler<'a> {
     view: &'a ClusterView,
-    heard: Heard,
-    candidates: Vec<Candidate<'a>>,
+    heartbeat_ages: HeartbeatAges,
+    candidates: Vec<HostCandidate<'a>>,
 }
 
-impl<'a> Roll<'a> {
-    pub fn of(view: &'a ClusterView, heard: &Heard) -> Self {
+impl<'a> Scheduler<'a> {
+    pub fn new(view: &'a ClusterView, heartbeat_ages: &HeartbeatAges) -> Self {
         let hosts = view.hosts.iter();
-        let mut candidates: Vec<Candidate<'a>> = hosts
-            .map(|(id, known)| Candidate::of(view, heard, *id, known))
+        let mut candidates: Vec<HostCandidate<'a>> = hosts
+            .map(|(id, entry)| HostCandidate::new(view, heartbeat_ages, *id, entry))
             .collect();
         candidates.sort_by(|one, other| (&one.name, one.host).cmp(&(&other.name, other.host)));
         Self {
             view,
-            heard: heard.clone(),
+            heartbeat_ages: heartbeat_ages.clone(),
             candidates,
         }
     }
 
     /// Prepares the check of a VM against all hosts with their current load.
-    pub fn ask<'p>(&'p self, loads: &'p Loads, vm: VmId) -> Option<Asked<'p>> {
-        let asking = |vm: VmId| {
+    pub fn query<'p>(&'p self, loads: &'p ClusterLoad, vm: VmId) -> Option<PlacementQuery<'p>> {
+        let constraints = |vm: VmId| {
             let record = self.view.vms.get(&vm)?.record.as_ref()?;
-            Some(Asking::of(self.view, &self.heard, loads, &record.value))
+            Some(VmConstraints::new(
+                self.view,
+                &self.heartbeat_ages,
+                loads,
+                &record.value,
+            ))
         };
-        Some(Asked {
+        Some(PlacementQuery {
             candidates: &self.candidates,
             mode: self.view.settings().placement,
-            asking: asking(vm)?,
-            group: loads.group_of(vm).into_iter().filter_map(asking).collect(),
+            constraints: constraints(vm)?,
+            group: loads.affinity_group(vm).into_iter().filter_map(constraints).collect(),
         })
     }
 }
 
 /// A VM, and the hosts that it is checked against.
 #[derive(Debug)]
-pub struct Asked<'p> {
-    candidates: &'p [Candidate<'p>],
+pub struct PlacementQuery<'p> {
+    candidates: &'p [HostCandidate<'p>],
     mode: PlacementMode,
-    asking: Asking<'p>,
+    constraints: VmConstraints<'p>,
     /// The VMs that follow it to its host.
-    group: Vec<Asking<'p>>,
+    group: Vec<VmConstraints<'p>>,
 }
 
-impl<'p> Asked<'p> {
+impl<'p> PlacementQuery<'p> {
     /// The same for a live migration that copies the disks to its destination first.
     #[must_use]
     pub fn with_copied_disks(mut self) -> Self {
         let hosts = self.candidates.iter().map(|candidate| candidate.host);
-        self.asking.give_copies_to(hosts.collect());
+        self.constraints.assume_replicas_on(hosts.collect());
         self
     }
 
     /// The best host; `None`: no host fits.
-    pub fn choose(&self) -> Option<Chosen<'p>> {
+    pub fn choose(&self) -> Option<ChosenHost<'p>> {
         self.choose_where(|_| true)
     }
 
     /// As [`Self::choose`], among the hosts that pass. Prefers a host on which the VMs that must be with this one fit
     /// as well.
-    pub fn choose_where(&self, passes: impl Fn(HostId) -> bool) -> Option<Chosen<'p>> {
-        let takes_all =
-            |candidate: &Candidate<'_>| passes(candidate.host) && self.asking.fits_with(&self.group, candidate);
+    pub fn choose_where(&self, filter: impl Fn(HostId) -> bool) -> Option<ChosenHost<'p>> {
+        let takes_all = |candidate: &HostCandidate<'_>| {
+            filter(candidate.host) && self.constraints.fits_with(&self.group, candidate)
+        };
         let with_group = (!self.group.is_empty()).then(|| self.best(takes_all)).flatten();
-        with_group.or_else(|| self.best(|candidate| passes(candidate.host)))
+        with_group.or_else(|| self.best(|candidate| filter(candidate.host)))
     }
 
-    fn best(&self, passes: impl Fn(&Candidate<'_>) -> bool) -> Option<Chosen<'p>> {
-        let fits = |candidate: &&Candidate<'_>| passes(candidate) && self.asking.fits(candidate);
+    fn best(&self, filter: impl Fn(&HostCandidate<'_>) -> bool) -> Option<ChosenHost<'p>> {
+        let fits = |candidate: &&HostCandidate<'_>| filter(candidate) && self.constraints.fits(candidate);
         // `max_by_key` returns the last of equal elements. The order of names is reversed, so that the first one wins.
         let fitting = self.candidates.iter().filter(fits).rev();
         let best = fitting.max_by_key(|candidate| {
-            let dislikes = std::cmp::Reverse(self.asking.dislikes(candidate));
-            (!candidate.is_doubtful, dislikes, self.score(candidate))
+            let unmet = std::cmp::Reverse(self.constraints.unmet_preferences(candidate));
+            (!candidate.is_suspect, unmet, self.score(candidate))
         })?;
-        Some(Chosen {
+        Some(ChosenHost {
             host: best.host,
             name: &best.name,
-            is_doubtful: best.is_doubtful,
+            is_suspect: best.is_suspect,
         })
     }
 
     /// The hosts that may have a copy of the VM's disks, the emptiest first: it is the most likely to have room for the
     /// VM after a failure.
-    pub fn for_copies(&self) -> Vec<HostId> {
+    pub fn replica_candidates(&self) -> Vec<HostId> {
         let candidates = self.candidates.iter();
-        let mut hosts: Vec<_> = candidates.filter(|host| self.asking.may_have_copy(host)).collect();
-        hosts.sort_by_key(|host| (self.asking.dislikes(host), std::cmp::Reverse(self.emptiness(host))));
+        let mut hosts: Vec<_> = candidates
+            .filter(|host| self.constraints.can_host_replica(host))
+            .collect();
+        hosts.sort_by_key(|host| {
+            (
+                self.constraints.unmet_preferences(host),
+                std::cmp::Reverse(self.free_capacity_score(host)),
+            )
+        });
         hosts.into_iter().map(|candidate| candidate.host).collect()
     }
 
     /// The result for each host, with the reasons as text, in the order of host names.
-    pub fn verdicts(&self) -> impl Iterator<Item = Verdict> {
+    pub fn evaluate_hosts(&self) -> impl Iterator<Item = HostFit> {
         self.candidates.iter().map(|candidate| {
             let mut reasons = Vec::new();
-            self.asking
-                .against(candidate, &mut |reason| reasons.push(reason.to_string()));
-            Verdict {
+            self.constraints
+                .check_host(candidate, &mut |reason| reasons.push(reason.to_string()));
+            HostFit {
                 host: candidate.host,
                 host_name: candidate.name.clone(),
                 reasons,
-                is_doubtful: candidate.is_doubtful,
-                dislikes: self.asking.dislikes(candidate),
+                is_suspect: candidate.is_suspect,
+                unmet_preferences: self.constraints.unmet_preferences(candidate),
                 score: self.score(candidate),
             }
         })
     }
 
     /// Why the VM fits nowhere, in one sentence.
-    pub fn why_nowhere(&self) -> String {
+    pub fn unschedulable_reason(&self) -> String {
         let each = self
-            .verdicts()
-            .take(NAMED)
+            .evaluate_hosts()
+            .take(MAX_LISTED_HOSTS)
             .map(|verdict| format!("{}: {}", verdict.host_name, verdict.reasons.join(", ")));
         let each = each.collect::<Vec<_>>().join("; ");
         match self.candidates.len() {
             0 => "no host has joined the cluster yet".to_owned(),
-            hosts if hosts <= NAMED => format!("no suitable host: {each}"),
-            hosts => format!("no suitable host: {each}; and {} more", hosts - NAMED),
+            hosts if hosts <= MAX_LISTED_HOSTS => format!("no suitable host: {each}"),
+            hosts => format!("no suitable host: {each}; and {} more", hosts - MAX_LISTED_HOSTS),
         }
     }
 
-    fn score(&self, candidate: &Candidate<'_>) -> i64 {
+    fn score(&self, candidate: &HostCandidate<'_>) -> i64 {
         match (self.mode, candidate.heartbeat) {
-            (PlacementMode::Pack, Some(_)) => 4_000_000 - self.emptiness(candidate),
-            _ => self.emptiness(candidate),
+            (PlacementMode::Pack, Some(_)) => 4_000_000 - self.free_capacity_score(candidate),
+            _ => self.free_capacity_score(candidate),
         }
     }
 
     /// The share of memory that would stay free, in millionths and counted three times, plus the same for processors.
-    fn emptiness(&self, candidate: &Candidate<'_>) -> i64 {
+    fn free_capacity_score(&self, candidate: &HostCandidate<'_>) -> i64 {
         let Some(heartbeat) = candidate.heartbeat else { return 0 };
-        let (load, spec) = (self.asking.besides.on(candidate.host), self.asking.record.spec());
+        let (load, spec) = (
+            self.constraints.other_loads.host_load(candidate.host),
+            self.constraints.record.spec(),
+        );
         let free = |capacity: u64, used: u64, needed: u64| {
             let left = capacity.saturating_sub(used).saturating_sub(needed);
             left.saturating_mul(1_000_000) / capacity.max(1)
@@ -222,11 +238,11 @@ impl<'p> Asked<'p> {
 
 /// The host that a VM goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Chosen<'p> {
+pub struct ChosenHost<'p> {
     pub host: HostId,
     pub name: &'p str,
     /// The host may be gone.
-    pub is_doubtful: bool,
+    pub is_suspect: bool,
 }
 
 #[cfg(test)]

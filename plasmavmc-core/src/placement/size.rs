@@ -8,45 +8,45 @@ use crate::view::ClusterView;
 
 /// The fields that ask for more than a host has, and the most that fits. Accepts what the VM had before, and every size
 /// while a host that may run the VM has not reported its own.
-pub fn too_large(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
-    let bound = &wanted.affinity.hosts;
+pub fn check_size(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+    let pinned = &requested.affinity.hosts;
     let is_no_larger = |before: &VmSpec| {
-        wanted.vcpus <= before.vcpus && wanted.memory_mb <= before.memory_mb && *bound == before.affinity.hosts
+        requested.vcpus <= before.vcpus && requested.memory_mb <= before.memory_mb && *pinned == before.affinity.hosts
     };
     if before.is_some_and(is_no_larger) {
         return Vec::new();
     }
     let may_run_it = view.hosts.values().filter(|host| {
         let record = host.record.as_ref().filter(|record| !record.value.is_witness());
-        record.is_some_and(|record| bound.is_empty() || bound.contains(record.value.name()))
+        record.is_some_and(|record| pinned.is_empty() || pinned.contains(record.value.name()))
     });
-    let told: Option<Vec<Capacity>> = may_run_it
+    let reported: Option<Vec<Capacity>> = may_run_it
         .map(|host| Some(host.heartbeat.as_ref()?.value.capacity))
         .collect();
-    let hosts = told.unwrap_or_default();
-    let Some(most_vcpus) = hosts.iter().map(|host| host.vcpus).max() else {
+    let hosts = reported.unwrap_or_default();
+    let Some(max_vcpus) = hosts.iter().map(|host| host.vcpus).max() else {
         return Vec::new();
     };
-    let none = match bound.is_empty() {
+    let none = match pinned.is_empty() {
         true => "no host",
         false => "no host that the VM is pinned to",
     };
     let mut problems = Vec::new();
-    if wanted.vcpus > most_vcpus {
+    if requested.vcpus > max_vcpus {
         let problem = format!(
-            "is {}, but {none} has capacity for more than {most_vcpus}",
-            wanted.vcpus
+            "is {}, but {none} has capacity for more than {max_vcpus}",
+            requested.vcpus
         );
         problems.push(("vcpus".to_owned(), problem));
     }
     // The host with the most memory may have fewer processors than the VM needs.
-    let vcpus = wanted.vcpus.min(most_vcpus);
+    let vcpus = requested.vcpus.min(max_vcpus);
     let wide = hosts.iter().filter(|host| host.vcpus >= vcpus);
-    let most_mb = wide.map(|host| host.memory_mb).max().unwrap_or_default();
-    if wanted.memory_mb > most_mb {
+    let max_mb = wide.map(|host| host.memory_mb).max().unwrap_or_default();
+    if requested.memory_mb > max_mb {
         let problem = format!(
-            "is {}, but {none} has capacity for more than {most_mb} with {vcpus} vCPUs",
-            wanted.memory_mb
+            "is {}, but {none} has capacity for more than {max_mb} with {vcpus} vCPUs",
+            requested.memory_mb
         );
         problems.push(("memory_mb".to_owned(), problem));
     }
@@ -71,8 +71,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(cluster: &Cluster, wanted: &VmSpec, before: Option<&VmSpec>, expected: &[&str]) {
-        let found = too_large(&cluster.view, wanted, before);
+    fn check(cluster: &Cluster, requested: &VmSpec, before: Option<&VmSpec>, expected: &[&str]) {
+        let found = check_size(&cluster.view, requested, before);
         let found: Vec<String> = found
             .iter()
             .map(|(field, problem)| format!("{field} {problem}"))
@@ -120,11 +120,11 @@ mod tests {
 
     #[test]
     fn only_hosts_that_may_run_the_vm_count_and_what_it_had_stays() {
-        let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![HostName::new("h2").unwrap()];
-        let (free, bound) = (spec(8, 64, |_| ()), spec(8, 64, bound));
+        let pinned = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![HostName::new("h2").unwrap()];
+        let (free, pinned) = (spec(8, 64, |_| ()), spec(8, 64, pinned));
         let refused = "vcpus is 8, but no host that the VM is pinned to has capacity for more than 4";
-        check(&cluster(), &bound, Some(&free), &[refused]);
-        check(&cluster(), &bound, Some(&bound), &[]);
+        check(&cluster(), &pinned, Some(&free), &[refused]);
+        check(&cluster(), &pinned, Some(&pinned), &[]);
         let (was, is) = (spec(99, 64, |_| ()), spec(98, 64, |_| ()));
         check(&cluster(), &is, Some(&was), &[]);
         check(

@@ -1,5 +1,5 @@
 use plasmavmc_types::{
-    BridgeName, CardName, Disk, DiskLocation, HeartbeatFields, HostMode, HostName, MacAddress, NetworkKind, Nic,
+    BridgeName, Disk, DiskLocation, HeartbeatFields, HostMode, HostName, InterfaceName, MacAddress, NetworkKind, Nic,
     NicNetwork, ObservedState, PoolName, ShortName, VlanId, VmSpecFields,
 };
 use proptest::prelude::*;
@@ -9,29 +9,32 @@ use crate::samples::{Cluster, host_id, vm_id};
 use crate::stored::PlacementMode;
 
 /// Checks VM 1 against all hosts, and looks at the result.
-fn asked<T>(cluster: &Cluster, look: impl FnOnce(&Asked<'_>) -> T) -> T {
-    let (roll, loads) = (Roll::of(&cluster.view, &cluster.heard), Loads::of(&cluster.view));
-    look(&roll.ask(&loads, vm_id(1)).unwrap())
+fn asked<T>(cluster: &Cluster, look: impl FnOnce(&PlacementQuery<'_>) -> T) -> T {
+    let (roll, loads) = (
+        Scheduler::new(&cluster.view, &cluster.heard),
+        ClusterLoad::new(&cluster.view),
+    );
+    look(&roll.query(&loads, vm_id(1)).unwrap())
 }
 
 /// Checks on which host VM 1 is placed, by number; 0: on none.
 fn check(cluster: &Cluster, expected: u32) {
-    let verdicts = verdicts(&cluster.view, &cluster.heard, vm_id(1));
+    let verdicts = evaluate_hosts(&cluster.view, &cluster.heard, vm_id(1));
     let expected = (expected != 0).then(|| host_id(expected));
     assert_eq!(
         asked(cluster, |asked| asked.choose().map(|chosen| chosen.host)),
         expected,
         "{verdicts:#?}"
     );
-    assert_eq!(verdicts.iter().any(Verdict::fits), expected.is_some(), "{verdicts:#?}");
+    assert_eq!(verdicts.iter().any(HostFit::fits), expected.is_some(), "{verdicts:#?}");
 }
 
 /// Host 1 refuses VM 1 with these words.
 fn refused(cluster: &Cluster, words: &str) {
-    let verdicts = verdicts(&cluster.view, &cluster.heard, vm_id(1));
+    let verdicts = evaluate_hosts(&cluster.view, &cluster.heard, vm_id(1));
     let first = verdicts.iter().find(|verdict| verdict.host == host_id(1)).unwrap();
     assert!(first.reasons.iter().any(|reason| reason.contains(words)), "{first:#?}");
-    let sentence = asked(cluster, |asked| asked.why_nowhere());
+    let sentence = asked(cluster, |asked| asked.unschedulable_reason());
     assert!(sentence.contains(words), "{sentence}");
 }
 
@@ -61,7 +64,9 @@ fn the_first_of_equal_hosts_is_taken() {
 fn vms_are_spread_or_packed() {
     let mut cluster = two().with_vm(1).with_vm(2).placed(2, 1);
     check(&cluster, 2);
-    cluster.view.set(|config| config.placement = PlacementMode::Pack);
+    cluster
+        .view
+        .edit_settings(|config| config.placement = PlacementMode::Pack);
     check(&cluster, 1);
 }
 
@@ -79,7 +84,7 @@ fn a_host_that_is_not_there_or_is_emptied_gets_nothing() {
     session.as_mut().unwrap().value = session.as_ref().unwrap().value.fenced();
     refused(&fenced, "offline (fenced)");
     let mut unheard = cluster;
-    unheard.heard.ago_ms.clear();
+    unheard.heard.age_ms.clear();
     refused(&unheard, "no heartbeat received");
 }
 
@@ -99,7 +104,7 @@ fn what_a_vm_needs_for_its_next_start_is_looked_for_on_its_own_host() {
         let has_pool = |fields: &mut HeartbeatFields| fields.facts.pools = vec![PoolName::new("default").unwrap()];
         let cluster = Cluster::of_hosts(1).with_host(2, has_pool);
         let cluster = cluster.with_vm_of(1, volume(pool)).placed(1, 2);
-        assert_eq!(lacks_at_home(&cluster.view, vm_id(1)), expected);
+        assert_eq!(missing_host_resources(&cluster.view, vm_id(1)), expected);
     };
     check("default", &[]);
     check("nas", &["has no pool nas"]);
@@ -163,7 +168,7 @@ fn a_network_card_replaces_the_bridge_only_where_the_network_allows_it() {
         MacAddress::new([2; 6]).unwrap(),
         NicNetwork::Named(label("lan")),
     );
-    let uplink = Some(CardName::new("eth0").unwrap());
+    let uplink = Some(InterfaceName::new("eth0").unwrap());
     let mut cluster = two()
         .with_host(2, |heartbeat| heartbeat.facts.uplink = uplink)
         .with_network("lan", "br0")
@@ -324,7 +329,7 @@ fn a_vm_goes_from_kvm_to_emulation_only_if_it_names_the_host() {
 fn without_hosts_that_is_what_is_said() {
     let cluster = Cluster::default().with_vm(1);
     assert_eq!(
-        asked(&cluster, |asked| asked.why_nowhere()),
+        asked(&cluster, |asked| asked.unschedulable_reason()),
         "no host has joined the cluster yet"
     );
 }
@@ -332,9 +337,13 @@ fn without_hosts_that_is_what_is_said() {
 #[test]
 fn of_many_hosts_only_some_are_named() {
     let big = |fields: &mut VmSpecFields| fields.memory_mb = 8193;
-    let sentence = asked(&Cluster::of_hosts(16).with_vm_of(1, big), |asked| asked.why_nowhere());
+    let sentence = asked(&Cluster::of_hosts(16).with_vm_of(1, big), |asked| {
+        asked.unschedulable_reason()
+    });
     assert!(sentence.ends_with("h9: needs 8193 MB, 8192 of 8192 free"), "{sentence}");
-    let sentence = asked(&Cluster::of_hosts(20).with_vm_of(1, big), |asked| asked.why_nowhere());
+    let sentence = asked(&Cluster::of_hosts(20).with_vm_of(1, big), |asked| {
+        asked.unschedulable_reason()
+    });
     assert!(sentence.ends_with("; and 4 more"), "{sentence}");
 }
 
@@ -345,18 +354,18 @@ proptest! {
     ) {
         let mut cluster = Cluster::of_hosts(3);
         if pack {
-            cluster.view.set(|config| config.placement = PlacementMode::Pack);
+            cluster.view.edit_settings(|config| config.placement = PlacementMode::Pack);
         }
         for (number, (vcpus, memory_mb)) in (1..).zip(&sizes) {
             cluster = cluster.with_vm_of(number, |fields| {
                 (fields.vcpus, fields.memory_mb) = (*vcpus, *memory_mb);
             });
         }
-        let (roll, mut loads) = (Roll::of(&cluster.view, &cluster.heard), Loads::of(&cluster.view));
+        let (roll, mut loads) = (Scheduler::new(&cluster.view, &cluster.heard), ClusterLoad::new(&cluster.view));
         let mut used = std::collections::BTreeMap::<HostId, (u64, u64)>::new();
         for vm in cluster.view.vms.values() {
             let record = &vm.record.as_ref().unwrap().value;
-            let chosen = roll.ask(&loads, record.id()).unwrap().choose().map(|chosen| chosen.host);
+            let chosen = roll.query(&loads, record.id()).unwrap().choose().map(|chosen| chosen.host);
             if let Some(chosen) = chosen {
                 loads.place(record, chosen);
                 let used = used.entry(chosen).or_default();

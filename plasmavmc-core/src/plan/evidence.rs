@@ -1,24 +1,24 @@
 //! The evidence for a decision as text, each fact with the revision at which it was read.
 
-use plasmavmc_types::{HostId, PowerWanted};
+use plasmavmc_types::{DesiredPower, HostId};
 
-use super::Planning;
-use crate::placement::{Asked, Verdict};
+use super::ControlPlanner;
+use crate::placement::{HostFit, PlacementQuery};
 use crate::view::VmView;
-use crate::vms::visible::seconds;
+use crate::vms::visible::format_duration;
 
 /// More would only fill the store: people read only the first ones.
 const MAX_HOSTS: usize = 16;
 
-impl Planning<'_> {
-    pub(super) fn facts_of_vm(&self, vm: &VmView) -> Vec<String> {
+impl ControlPlanner<'_> {
+    pub(super) fn vm_evidence(&self, vm: &VmView) -> Vec<String> {
         let mut facts = Vec::new();
         if let Some(record) = &vm.record {
             let (spec, revision) = (record.value.spec(), record.revision);
             let power = match (record.value.is_deleted(), record.value.power()) {
                 (true, _) => "deleted",
-                (false, PowerWanted::On) => "desired state running",
-                (false, PowerWanted::Off) => "desired state stopped",
+                (false, DesiredPower::On) => "desired state running",
+                (false, DesiredPower::Off) => "desired state stopped",
             };
             let (vcpus, memory_mb, generation) = (spec.vcpus, spec.memory_mb, record.value.generation());
             facts.push(format!(
@@ -47,38 +47,38 @@ impl Planning<'_> {
         facts
     }
 
-    pub(super) fn facts_of_host(&self, host: HostId) -> String {
+    pub(super) fn host_evidence(&self, host: HostId) -> String {
         let name = self.view.host_name(host);
-        let Some(known) = self.view.hosts.get(&host) else {
+        let Some(host_view) = self.view.hosts.get(&host) else {
             return format!("host {name} is not in the cluster");
         };
         let mut facts = Vec::new();
-        if let Some(session) = &known.session {
+        if let Some(session) = &host_view.session {
             facts.push(format!(
                 "session {} (revision {})",
                 session.value.epoch, session.revision
             ));
         }
-        match self.heard.ago_ms.get(&host) {
-            Some(ago_ms) => facts.push(format!("last heartbeat {} ago", seconds(*ago_ms))),
+        match self.heartbeat_ages.age_ms.get(&host) {
+            Some(ago_ms) => facts.push(format!("last heartbeat {} ago", format_duration(*ago_ms))),
             None => facts.push("no heartbeat".to_owned()),
         }
-        if let Some(heartbeat) = &known.heartbeat {
+        if let Some(heartbeat) = &host_view.heartbeat {
             let capacity = heartbeat.value.capacity;
             facts.push(format!("capacity {} vCPUs, {} MB", capacity.vcpus, capacity.memory_mb));
         }
         format!("host {name}: {}", facts.join(", "))
     }
 
-    pub(super) fn facts_of_hosts(asked: &Asked<'_>) -> Vec<String> {
-        let text = |verdict: Verdict| match verdict.fits() {
-            true if verdict.dislikes > 0 => {
-                let (name, dislikes, score) = (verdict.host_name, verdict.dislikes, verdict.score);
-                format!("{name} is suitable, {dislikes} preferences not met, score {score}")
+    pub(super) fn placement_evidence(query: &PlacementQuery<'_>) -> Vec<String> {
+        let text = |verdict: HostFit| match verdict.fits() {
+            true if verdict.unmet_preferences > 0 => {
+                let (name, unmet, score) = (verdict.host_name, verdict.unmet_preferences, verdict.score);
+                format!("{name} is suitable, {unmet} preferences not met, score {score}")
             }
             true => format!("{} is suitable, score {}", verdict.host_name, verdict.score),
             false => format!("{} is not suitable: {}", verdict.host_name, verdict.reasons.join(", ")),
         };
-        asked.verdicts().take(MAX_HOSTS).map(text).collect()
+        query.evaluate_hosts().take(MAX_HOSTS).map(text).collect()
     }
 }

@@ -17,57 +17,57 @@ use plasmavmc_types::{
     HaPolicy, HostId, ObservedState, Operation, OperationKind, OperationState, Session, VmId, VmRecord,
 };
 
-use super::place::{Choice, Going, Search};
-use super::{ControlKind, Planning, is_wanted_on};
+use super::place::{HostAssignment, HostChoice, HostSearch};
+use super::{ControlKind, ControlPlanner, should_run};
 use crate::stored::{Entry, Key};
-use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
+use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::boot;
-use crate::vms::visible::{is_fenced, runs_nowhere};
+use crate::vms::visible::{is_confirmed_stopped, is_fenced};
 
 /// How many VMs one host may be starting at a time because of a failover.
-pub const STARTS_PER_HOST: usize = 16;
+pub const MAX_STARTS_PER_HOST: usize = 16;
 /// The same for the whole cluster.
-pub const STARTS_IN_ALL: usize = 64;
+pub const MAX_STARTS_TOTAL: usize = 64;
 
-impl<'a> Planning<'a> {
+impl<'a> ControlPlanner<'a> {
     pub(super) fn fail_over(&mut self) {
         if !self.view.hosts.keys().any(|host| is_fenced(self.view, *host)) {
             return;
         }
         let mut starting = self.starting_by_host();
-        let mut in_all: usize = starting.values().sum();
+        let mut total: usize = starting.values().sum();
         for (id, vm, record) in self.in_boot_order(|vm, _| may_be_reassigned(self.view, vm)) {
-            if !is_wanted_on(&record.value) {
-                self.disown(id, vm, record);
+            if !should_run(&record.value) {
+                self.revoke_claim(id, vm, record);
                 continue;
             }
             if record.value.spec().ha == HaPolicy::Off {
                 let text = "its host was fenced and HA is disabled (ha = off): waiting for the host to \
                      return"
                     .to_owned();
-                self.note_waiting(id, vm, text, Vec::new());
+                self.record_waiting(id, vm, text, Vec::new());
                 continue;
             }
-            if let Some(text) = boot::waits_for(self.view, id, self.now_ms) {
-                self.note_waiting(id, vm, text, Vec::new());
+            if let Some(text) = boot::unmet_dependencies(self.view, id, self.now_ms) {
+                self.record_waiting(id, vm, text, Vec::new());
                 continue;
             }
-            if in_all >= STARTS_IN_ALL {
+            if total >= MAX_STARTS_TOTAL {
                 continue;
             }
-            let is_free = |host: HostId| starting.get(&host).is_none_or(|count| *count < STARTS_PER_HOST);
-            match self.search(id, is_free) {
-                Search::Found(choice) => {
+            let is_free = |host: HostId| starting.get(&host).is_none_or(|count| *count < MAX_STARTS_PER_HOST);
+            match self.find_host(id, is_free) {
+                HostSearch::Found(choice) => {
                     let host = choice.host;
                     if self.move_from_fenced(vm, record, choice) {
                         *starting.entry(host).or_default() += 1;
-                        in_all += 1;
+                        total += 1;
                     }
                 }
-                Search::NotYet => {}
-                Search::Nowhere { why, facts } => {
-                    self.note_waiting(id, vm, format!("its host was fenced; {why}"), facts);
+                HostSearch::NotYet => {}
+                HostSearch::Unschedulable { reason, evidence } => {
+                    self.record_waiting(id, vm, format!("its host was fenced; {reason}"), evidence);
                 }
             }
         }
@@ -78,42 +78,42 @@ impl<'a> Planning<'a> {
         let mut starting = BTreeMap::new();
         for vm in self.view.vms.values() {
             let Some(placement) = &vm.placement else { continue };
-            let is_over = |vm: &VmView| vm.record.as_ref().is_none_or(|record| !is_wanted_on(&record.value));
+            let is_desired_off = |vm: &VmView| vm.record.as_ref().is_none_or(|record| !should_run(&record.value));
             let has_begun = match vm.current_status() {
                 None => true,
                 Some(status) => status.value.state == ObservedState::Starting && status.value.conditions.is_empty(),
             };
-            if has_begun && !is_over(vm) && !is_fenced(self.view, placement.value.host) {
+            if has_begun && !is_desired_off(vm) && !is_fenced(self.view, placement.value.host) {
                 *starting.entry(placement.value.host).or_default() += 1;
             }
         }
         starting
     }
 
-    fn move_from_fenced(&mut self, vm: &VmView, record: &Stored<VmRecord>, choice: Choice) -> bool {
+    fn move_from_fenced(&mut self, vm: &VmView, record: &Stored<VmRecord>, choice: HostChoice) -> bool {
         let Some(from) = &vm.placement else { return false };
         let placement = from
             .value
             .next_in(self.view.settings().recovery.generation, choice.host);
-        let left = from.value.host;
-        let (name, left_name) = (&choice.name, self.view.host_name(left));
-        let text = format!("failover to {name}: host {left_name} was fenced");
-        let session = self.session_of(left);
-        let going = Going {
+        let source = from.value.host;
+        let (name, source_name) = (&choice.name, self.view.host_name(source));
+        let text = format!("failover to {name}: host {source_name} was fenced");
+        let session = self.session_of(source);
+        let assignment = HostAssignment {
             kind: ControlKind::Failover,
             vm,
             record,
             choice,
             text,
         };
-        self.go(going, placement, |change| {
-            change.expect_seen(Key::Session(left), session)
+        self.assign(assignment, placement, |change| {
+            change.expect_seen(Key::Session(source), session)
         })
     }
 
     /// A VM that is wanted off is not started anywhere, and must not be thawed either. A higher incarnation on the same
     /// host is the proof on which that host kills it.
-    fn disown(&mut self, id: VmId, vm: &'a VmView, record: &Stored<VmRecord>) {
+    fn revoke_claim(&mut self, id: VmId, vm: &'a VmView, record: &Stored<VmRecord>) {
         let Some(from) = &vm.placement else { return };
         let Some(placement) = from
             .value
@@ -133,11 +133,11 @@ impl<'a> Planning<'a> {
             .put(Entry::Placement(id, placement));
         let session = self.session_of(from.value.host);
         change = change.expect_seen(Key::Session(from.value.host), session);
-        change = self.end_stops(change, id, &name);
+        change = self.finish_stops(change, id, &name);
         let mut decision = self.decision(ControlKind::Failover, id, Some(from.value.host), text);
-        decision.evidence = self.facts_of_vm(vm);
-        decision.evidence.push(self.facts_of_host(from.value.host));
-        self.act(ControlKind::Failover, Some(id), change.because(decision));
+        decision.evidence = self.vm_evidence(vm);
+        decision.evidence.push(self.host_evidence(from.value.host));
+        self.push_action(ControlKind::Failover, Some(id), change.with_decision(decision));
     }
 
     /// The host's session. The transaction compares it, so that it fails if the host has come back since; that host
@@ -146,19 +146,24 @@ impl<'a> Planning<'a> {
         self.view.hosts.get(&host)?.session.as_ref()
     }
 
-    fn end_stops(&mut self, change: Transaction, vm: VmId, host: &str) -> Transaction {
-        let open = self.open.get(&vm).cloned().unwrap_or_default();
+    fn finish_stops(&mut self, change: Transaction, vm: VmId, host: &str) -> Transaction {
+        let open = self.open_operations.get(&vm).cloned().unwrap_or_default();
         let is_stop = |operation: &&&Stored<Operation>| {
             matches!(operation.value.action(), Some(OperationKind::Stop { .. }))
                 && !self.touched.contains(&operation.value.id)
         };
-        let stops: Vec<_> = open.iter().filter(is_stop).take(OPERATIONS_AT_ONCE).copied().collect();
+        let stops: Vec<_> = open
+            .iter()
+            .filter(is_stop)
+            .take(MAX_OPERATIONS_PER_TXN)
+            .copied()
+            .collect();
         stops.into_iter().fold(change, |change, operation| {
             let step = format!("host {host} was fenced: the VM is not running and will not be resumed");
             self.touched.insert(operation.value.id);
             change.replace_operation(
                 operation,
-                operation.value.moved(OperationState::Done, step, self.now_ms),
+                operation.value.with_state(OperationState::Done, step, self.now_ms),
             )
         })
     }
@@ -167,5 +172,5 @@ impl<'a> Planning<'a> {
 /// Whether the VM was claimed as leased and its host has been fenced since, so that it may be started elsewhere.
 pub(super) fn may_be_reassigned(view: &ClusterView, vm: &VmView) -> bool {
     let Some(placement) = &vm.placement else { return false };
-    vm.is_leased() && !runs_nowhere(vm) && is_fenced(view, placement.value.host)
+    vm.is_leased() && !is_confirmed_stopped(vm) && is_fenced(view, placement.value.host)
 }

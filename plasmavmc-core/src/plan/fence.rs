@@ -5,15 +5,15 @@
 
 use plasmavmc_types::Decision;
 
-use super::{ControlKind, Planning};
-use crate::failover::liveness::{Judgement, Overdue, judge};
+use super::{ControlKind, ControlPlanner};
+use crate::failover::liveness::{FenceDecision, OverdueHost, decide_fencing};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::vms::visible::seconds;
+use crate::vms::visible::format_duration;
 
-impl Planning<'_> {
+impl ControlPlanner<'_> {
     pub(super) fn fence_silent(&mut self) {
-        let Judgement::Fence(overdue) = judge(self.view, self.heard, self.now_ms) else {
+        let FenceDecision::Fence(overdue) = decide_fencing(self.view, self.heartbeat_ages, self.now_ms) else {
             return;
         };
         for overdue in overdue {
@@ -21,41 +21,41 @@ impl Planning<'_> {
         }
     }
 
-    fn fence(&mut self, overdue: Overdue) {
+    fn fence(&mut self, overdue: OverdueHost) {
         let host = overdue.host;
-        let Some(known) = self.view.hosts.get(&host) else {
+        let Some(host_view) = self.view.hosts.get(&host) else {
             return;
         };
-        let Some(session) = &known.session else { return };
+        let Some(session) = &host_view.session else { return };
         let name = self.view.host_name(host);
-        let silent = seconds(overdue.silent_for_ms);
-        let failover_after = seconds(overdue.patience_ms);
+        let silent = format_duration(overdue.silent_for_ms);
+        let failover_after = format_duration(overdue.timeout_ms);
         let text = format!("host {name} sent no heartbeat for {silent}: its HA VMs can fail over");
-        let contact = &self.heard.contact;
+        let contact = &self.heartbeat_ages.contact;
         let decision = Decision {
             at_ms: self.now_ms,
-            kind: ControlKind::Fence.word().to_owned(),
+            kind: ControlKind::Fence.as_str().to_owned(),
             vm: None,
             host: Some(host),
             text,
             evidence: vec![
-                self.facts_of_host(host),
+                self.host_evidence(host),
                 format!(
                     "failover timeout: {failover_after} (from its last heartbeat and the cluster \
                      timings)"
                 ),
                 format!(
                     "a quorum confirmed this leader {} ago; commits uninterrupted for {}",
-                    seconds(contact.quorum_ago_ms.unwrap_or_default()),
-                    seconds(contact.flowing_for_ms)
+                    format_duration(contact.quorum_age_ms.unwrap_or_default()),
+                    format_duration(contact.gapless_for_ms)
                 ),
             ],
         };
         let change = Transaction::new()
             .expect(Key::Session(host), session.revision)
-            .expect_seen(Key::Heartbeat(host), known.heartbeat.as_ref())
+            .expect_seen(Key::Heartbeat(host), host_view.heartbeat.as_ref())
             .put(Entry::Session(host, session.value.fenced()))
-            .because(decision);
-        self.act(ControlKind::Fence, None, change);
+            .with_decision(decision);
+        self.push_action(ControlKind::Fence, None, change);
     }
 }

@@ -4,34 +4,34 @@
 //! operations that were cancelled before they began, that were completed while their host could not write, or that are
 //! past their deadline.
 
-use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, PowerWanted, VmRecord, VmStatus};
+use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, OperationState, VmRecord, VmStatus};
 
 use super::failover::may_be_reassigned;
-use super::forget::{end_with_vm, runs_no_more};
-use super::{ControlKind, Planning};
+use super::purge::{deleted_vm_outcome, is_terminated};
+use super::{ControlKind, ControlPlanner};
 use crate::code::Code;
 use crate::operations;
-use crate::operations::cancel::cancelled;
+use crate::operations::cancel::cancelled_step;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
-use crate::vms::visible::{HostState, after_failure, host, seconds};
+use crate::vms::visible::{HostState, failure_message, format_duration, host};
 
 /// A host that is alive gets this much time after the deadline to end its operations itself, because it knows more
 /// about them.
 const GRACE_MS: u64 = 5000;
 
-impl<'a> Planning<'a> {
+impl<'a> ControlPlanner<'a> {
     pub(super) fn finish_operations(&mut self) {
-        let open: Vec<_> = self.open.values().flatten().copied().collect();
+        let open: Vec<_> = self.open_operations.values().flatten().copied().collect();
         for operation in open {
             if self.touched.contains(&operation.value.id) {
                 continue;
             }
-            if let Some((state, step)) = self.ending(operation) {
-                let ended = operation.value.moved(state, step, self.now_ms);
+            if let Some((state, step)) = self.final_state(operation) {
+                let ended = operation.value.with_state(state, step, self.now_ms);
                 let change = Transaction::new().replace_operation(operation, ended);
                 self.touched.insert(operation.value.id);
-                self.act(ControlKind::FinishOperation, operation.value.vm(), change);
+                self.push_action(ControlKind::FinishOperation, operation.value.vm(), change);
             }
         }
     }
@@ -39,54 +39,54 @@ impl<'a> Planning<'a> {
     /// Ends the operations that the engine of their host can no longer end.
     pub(super) fn finish_orphans(&mut self) {
         for operation in self.view.operations.values() {
-            if let Some(error) = operations::orphaned(self.view, &operation.value, self.now_ms) {
+            if let Some(error) = operations::orphan_error(self.view, &operation.value, self.now_ms) {
                 let change = operations::finish(self.view, operation, &Err(error), self.now_ms);
-                self.act(ControlKind::FinishOperation, None, change);
+                self.push_action(ControlKind::FinishOperation, None, change);
             }
         }
     }
 
-    fn ending(&self, operation: &Stored<Operation>) -> Option<(OperationState, String)> {
+    fn final_state(&self, operation: &Stored<Operation>) -> Option<(OperationState, String)> {
         let (id, kind) = operation.value.lifecycle()?;
         let vm = self.view.vms.get(&id);
         let Some((vm, record)) = vm.and_then(|vm| Some((vm, &vm.record.as_ref()?.value))) else {
-            return Some(end_with_vm(operation));
+            return Some(deleted_vm_outcome(operation));
         };
         if record.is_deleted() && kind != OperationKind::Delete {
-            return Some(end_with_vm(operation));
+            return Some(deleted_vm_outcome(operation));
         }
         if kind == OperationKind::Delete && may_be_reassigned(self.view, vm) {
             let step = "its host was fenced: the VM is not running, and any remaining process will be \
                  killed when the host returns";
             return Some((OperationState::Done, step.to_owned()));
         }
-        let is_there = |owner| host(self.view, self.heard, owner).state == HostState::Alive;
+        let is_alive = |owner| host(self.view, self.heartbeat_ages, owner).state == HostState::Alive;
         let owner = vm.placement.as_ref().map(|placement| placement.value.host);
-        if kind == OperationKind::Delete && runs_no_more(vm) && !owner.is_some_and(is_there) {
+        if kind == OperationKind::Delete && is_terminated(vm) && !owner.is_some_and(is_alive) {
             let step = "the VM is not running; its disks will be deleted when its host is back online";
             return Some((OperationState::Done, step.to_owned()));
         }
         // A deletion cannot be undone.
         let can_be_cancelled = operation.value.state == OperationState::Pending && kind != OperationKind::Delete;
         if operation.value.cancel_requested && can_be_cancelled {
-            return Some((OperationState::Cancelled, cancelled(kind, record)));
+            return Some((OperationState::Cancelled, cancelled_step(kind, record)));
         }
         if kind == OperationKind::Migrate
-            && let Some(ending) = self.ending_of_migration(vm)
+            && let Some(outcome) = self.migration_outcome(vm)
         {
-            return Some(ending);
+            return Some(outcome);
         }
         if kind.starts_vm()
-            && let Some(ending) = self.ending_of_start(kind, vm, record)
+            && let Some(outcome) = self.start_outcome(kind, vm, record)
         {
-            return Some(ending);
+            return Some(outcome);
         }
-        self.is_late(&operation.value, vm)
-            .then(|| self.late(&operation.value, vm))
+        self.has_timed_out(&operation.value, vm)
+            .then(|| self.timeout_outcome(&operation.value, vm))
     }
 
-    fn ending_of_start(&self, kind: OperationKind, vm: &VmView, record: &VmRecord) -> Option<(OperationState, String)> {
-        if record.power() == PowerWanted::Off {
+    fn start_outcome(&self, kind: OperationKind, vm: &VmView, record: &VmRecord) -> Option<(OperationState, String)> {
+        if record.power() == DesiredPower::Off {
             return Some(match kind {
                 OperationKind::Create => (OperationState::Done, "created, not started".to_owned()),
                 _ => (
@@ -98,23 +98,23 @@ impl<'a> Planning<'a> {
         let placement = vm.placement.as_ref()?;
         let status = &vm.current_status()?.value;
         match &status.state {
-            ObservedState::Failed { reason } if is_about(status, record) => {
-                let message = after_failure(reason, &record.spec().name);
+            ObservedState::Failed { reason } if is_current_generation(status, record) => {
+                let message = failure_message(reason, &record.spec().name);
                 let error = Code::FailedPrecondition.error("VM_FAILED", message);
                 Some((OperationState::Failed(error), "the VM failed to start".to_owned()))
             }
             ObservedState::Running | ObservedState::Paused { .. } => {
-                let is_true = host(self.view, self.heard, placement.value.host).state == HostState::Alive;
-                is_true.then(|| (OperationState::Done, "running".to_owned()))
+                let is_alive = host(self.view, self.heartbeat_ages, placement.value.host).state == HostState::Alive;
+                is_alive.then(|| (OperationState::Done, "running".to_owned()))
             }
             _ => None,
         }
     }
 
-    fn is_late(&self, operation: &Operation, vm: &VmView) -> bool {
+    fn has_timed_out(&self, operation: &Operation, vm: &VmView) -> bool {
         let owner = vm.placement.as_ref().map(|placement| placement.value.host);
-        let is_there = owner.is_some_and(|owner| host(self.view, self.heard, owner).state == HostState::Alive);
-        let grace_ms = if operation.is(OperationKind::is_order) && is_there {
+        let is_alive = owner.is_some_and(|owner| host(self.view, self.heartbeat_ages, owner).state == HostState::Alive);
+        let grace_ms = if operation.has_action(OperationKind::is_host_command) && is_alive {
             GRACE_MS
         } else {
             0
@@ -122,8 +122,8 @@ impl<'a> Planning<'a> {
         self.now_ms >= operation.deadline_ms.saturating_add(grace_ms)
     }
 
-    fn late(&self, operation: &Operation, vm: &VmView) -> (OperationState, String) {
-        let took = seconds(operation.deadline_ms.saturating_sub(operation.created_at_ms));
+    fn timeout_outcome(&self, operation: &Operation, vm: &VmView) -> (OperationState, String) {
+        let took = format_duration(operation.deadline_ms.saturating_sub(operation.created_at_ms));
         let mut message = format!("the {} timed out after {took}", operation.title());
         if !operation.step.is_empty() {
             message = format!("{message}: {}", operation.step);
@@ -154,6 +154,6 @@ impl<'a> Planning<'a> {
 }
 
 /// Whether the status is about the current generation of the record, not an earlier one.
-pub(super) fn is_about(status: &VmStatus, record: &VmRecord) -> bool {
+pub(super) fn is_current_generation(status: &VmStatus, record: &VmRecord) -> bool {
     status.generation >= record.generation().get()
 }

@@ -4,33 +4,33 @@ use plasmavmc_types::{
     Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, VmId,
 };
 
-use super::{ControlAction, ControlKind, Planning, is_wanted_on};
+use super::{ControlAction, ControlKind, ControlPlanner, should_run};
 use crate::code::Code;
-use crate::migration::balance::{HOUR_MS, resting};
-use crate::migration::drain::at_a_time;
-use crate::migration::{Chooser, Planned, give_up, sends_disks};
+use crate::migration::balance::{HOUR_MS, vms_in_backoff};
+use crate::migration::drain::parallelism;
+use crate::migration::{MigrationPlanner, PlannedMigration, abort, sends_disks};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{HostView, VmView};
 use crate::vms::visible::is_fenced;
 
-impl Planning<'_> {
+impl ControlPlanner<'_> {
     /// Only one, so that the next plan knows where it goes.
     pub(super) fn begin_migration(&mut self) {
-        let chooser = Chooser::new(self.view, self.heard, &self.roll, &self.loads);
+        let planner = MigrationPlanner::new(self.view, self.heartbeat_ages, &self.scheduler, &self.loads);
         let mut hosts = self.view.hosts.iter();
-        let drains = hosts.find_map(|(id, host)| self.drain(&chooser, *id, host));
-        let action = drains.or_else(|| self.balance(&chooser));
+        let drains = hosts.find_map(|(id, host)| self.drain(&planner, *id, host));
+        let action = drains.or_else(|| self.balance(&planner));
         let is_alone = |action: &ControlAction| action.vm.is_none() || self.actions.iter().all(|it| it.vm != action.vm);
         let action = action.filter(is_alone);
         self.actions.extend(action);
     }
 
-    fn drain(&self, chooser: &Chooser<'_>, id: HostId, host: &HostView) -> Option<ControlAction> {
-        let at_a_time = usize::from(at_a_time(host, self.now_ms));
-        let drain = (at_a_time > 0).then(|| chooser.drain(id))?;
+    fn drain(&self, planner: &MigrationPlanner<'_>, id: HostId, host: &HostView) -> Option<ControlAction> {
+        let limit = usize::from(parallelism(host, self.now_ms));
+        let drain = (limit > 0).then(|| planner.drain(id))?;
         let record = host.record.as_ref()?;
-        let Some(next) = drain.waiting.into_iter().next() else {
+        let Some(next) = drain.queued.into_iter().next() else {
             // The remaining guests need not wait any longer to power off.
             let departure = host.departure().filter(|_| drain.migrating.is_empty())?;
             let departure = Departure {
@@ -53,24 +53,24 @@ impl Planning<'_> {
             "draining"
         };
         let why = format!("host {} is {what}", record.value.name());
-        let mut action = (drain.migrating.len() < at_a_time).then(|| self.migrate(ControlKind::Drain, next, &why))?;
+        let mut action = (drain.migrating.len() < limit).then(|| self.migrate(ControlKind::Drain, next, &why))?;
         action.change = action.change.expect(Key::HostRecord(id), record.revision);
         Some(action)
     }
 
     /// Spreads the moves evenly over the hour, and waits while anything else migrates.
-    fn balance(&self, chooser: &Chooser<'_>) -> Option<ControlAction> {
+    fn balance(&self, planner: &MigrationPlanner<'_>) -> Option<ControlAction> {
         let pause_ms = HOUR_MS / u64::from(self.view.settings().balance_per_hour?.get());
         let mut recent = self.view.operations.values().map(|it| &it.value);
-        let is_recent = |it: &Operation| !it.is_ended() || self.now_ms.abs_diff(it.created_at_ms) < pause_ms;
+        let is_recent = |it: &Operation| !it.is_finished() || self.now_ms.abs_diff(it.created_at_ms) < pause_ms;
         if recent.any(|it| it.action() == Some(OperationKind::Migrate) && is_recent(it)) {
             return None;
         }
-        let (planned, gain) = chooser.balance(&resting(self.view, self.now_ms))?;
-        Some(self.migrate(ControlKind::Balance, planned, &gain))
+        let (planned, reason) = planner.balance(&vms_in_backoff(self.view, self.now_ms))?;
+        Some(self.migrate(ControlKind::Balance, planned, &reason))
     }
 
-    fn migrate(&self, kind: ControlKind, planned: Planned<'_>, why: &str) -> ControlAction {
+    fn migrate(&self, kind: ControlKind, planned: PlannedMigration<'_>, why: &str) -> ControlAction {
         let (vm, to) = (planned.record.id(), planned.destination());
         let text = format!("migrating to {}: {why}", self.view.host_name(to));
         let mut decision = self.decision(kind, vm, None, text);
@@ -78,34 +78,36 @@ impl Planning<'_> {
             .view
             .vms
             .get(&vm)
-            .map(|vm| self.facts_of_vm(vm))
+            .map(|vm| self.vm_evidence(vm))
             .unwrap_or_default();
         ControlAction {
             kind,
             vm: Some(vm),
-            change: planned.begin(self.view, self.now_ms).because(decision),
+            change: planned.begin(self.view, self.now_ms).with_decision(decision),
         }
     }
 
-    pub(super) fn end_migrations(&mut self) {
+    pub(super) fn abort_migrations(&mut self) {
         let view = self.view;
         for (id, vm) in &view.vms {
             let Some(migration) = &vm.migration else { continue };
-            if let Some(why) = self.against_migration(*id, vm, &migration.value) {
-                let operation = view.migration_of(*id).filter(|it| self.touched.insert(it.value.id));
-                let change = give_up(*id, migration, operation, &why, self.now_ms);
-                self.act(ControlKind::FinishOperation, Some(*id), change);
+            if let Some(why) = self.abort_reason(*id, vm, &migration.value) {
+                let operation = view
+                    .migration_operation(*id)
+                    .filter(|it| self.touched.insert(it.value.id));
+                let change = abort(*id, migration, operation, &why, self.now_ms);
+                self.push_action(ControlKind::FinishOperation, Some(*id), change);
             }
         }
     }
 
-    fn against_migration(&self, id: VmId, vm: &VmView, migration: &Migration) -> Option<String> {
+    fn abort_reason(&self, id: VmId, vm: &VmView, migration: &Migration) -> Option<String> {
         let name = |side: MigrationSide| self.view.host_name(side.placement.host);
         let is_lost = |side: &MigrationSide| self.view.revision_of(&Key::Session(side.placement.host)) != side.session;
         if let Some(lost) = [migration.from, migration.to].into_iter().find(is_lost) {
             return Some(format!("host {} went offline", name(lost)));
         }
-        if vm.current_migration().is_none() || !vm.record.as_ref().is_some_and(|it| is_wanted_on(&it.value)) {
+        if vm.current_migration().is_none() || !vm.record.as_ref().is_some_and(|it| should_run(&it.value)) {
             return Some("the VM was stopped, deleted or moved during the migration".to_owned());
         }
         let destination = self.view.hosts.get(&migration.to.placement.host);
@@ -118,13 +120,13 @@ impl Planning<'_> {
         if source.is_some_and(|host| host.departure().is_some()) && sends_disks(self.view, id, migration) {
             return Some(format!("host {} is shutting down", name(migration.from)));
         }
-        let operation = self.view.migration_of(id);
+        let operation = self.view.migration_operation(id);
         let is_late = operation.is_none_or(|operation| self.now_ms >= operation.value.deadline_ms);
         is_late.then(|| "timed out".to_owned())
     }
 
     /// How the operation of a migration ends that was committed, if the destination cannot let the guest go on.
-    pub(super) fn ending_of_migration(&self, vm: &VmView) -> Option<(OperationState, String)> {
+    pub(super) fn migration_outcome(&self, vm: &VmView) -> Option<(OperationState, String)> {
         let has_host = vm
             .placement
             .as_ref()

@@ -5,13 +5,13 @@
 //!   finish    operations that no other component will end
 //!   fence     hosts that are silent for too long
 //!   failover  leased VMs of a host that was fenced
-//!   forget    deleted VMs that can no longer run
-//!   held      VMs from before the cluster was recovered that may run on a lost host
+//!   purge     deleted VMs that can no longer run
+//!   recovery_hold  VMs from before the cluster was recovered that may run on a lost host
 //!   place     VMs that are wanted on and not placed yet
-//!   moves     stopped VMs on a host that cannot start them, or is being drained
+//!   relocate  stopped VMs on a host that cannot start them, or is being drained
 //!   copies    which hosts have copies of replicated disks; VMs whose host has lost what it had of them
 //!   migrations  of VMs on a host that is drained or shut down; else one that balances the hosts
-//!   notes     why something waits
+//!   waiting   why something waits
 //!   garbage   operations that were kept long enough
 //! ```
 //! Each action is one transaction. It compares everything that the decision was based on, and contains the decision
@@ -22,33 +22,33 @@
 //! claimed, or it was leased and its host is fenced); act on a fence that is not stored yet; write what it did not
 //! compare; decide differently on the same view.
 
-mod cold;
+mod cold_migration;
 mod evidence;
 mod failover;
 mod fence;
 mod finish;
-mod forget;
 mod garbage;
-mod held;
-mod kept;
+mod kept_disks;
 mod migrations;
-mod moves;
-mod notes;
 mod place;
+mod purge;
+mod recovery_hold;
+mod relocate;
 mod replicas;
+mod waiting;
 
 use plasmavmc_types::OperationKind;
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{Decision, HostId, Operation, OperationId, PowerWanted, VmId, VmRecord};
+use plasmavmc_types::{Decision, DesiredPower, HostId, Operation, OperationId, VmId, VmRecord};
 
-use crate::placement::{Loads, Roll};
-use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
+use crate::placement::{ClusterLoad, Scheduler};
+use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::values::WAIT;
-use crate::view::{ClusterView, Heard, Stored, VmView};
+use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 
-pub use cold::move_cold;
-pub use notes::MOST_NOTED;
+pub use cold_migration::migrate_cold;
+pub use waiting::MAX_WAIT_DECISIONS;
 
 /// One thing for the controller to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,69 +64,69 @@ pub enum ControlKind {
     Fence,
     Place,
     /// Moves a VM to another host, because nothing of it runs on its current one.
-    Replace,
+    Relocate,
     /// Moves a VM to another host, because its current one gave it up.
     Retry,
     /// Moves a VM to another host, because it was leased and its current host was fenced.
     Failover,
     /// Adds or gives up a copy of a VM's disks.
-    Copies,
+    Replicas,
     /// Begins the migration of a VM whose host is drained or shut down, or ends the time for that.
     Drain,
     Balance,
-    Forget,
+    Purge,
     FinishOperation,
-    NoteWaiting,
+    RecordWaiting,
     CollectGarbage,
 }
 
 impl ControlKind {
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             ControlKind::Fence => "fence",
             ControlKind::Failover => "failover",
             ControlKind::Place => "place",
-            ControlKind::Replace => "relocate",
+            ControlKind::Relocate => "relocate",
             ControlKind::Retry => "retry-elsewhere",
-            ControlKind::Copies => "copies",
+            ControlKind::Replicas => "replicas",
             ControlKind::Drain => "drain",
             ControlKind::Balance => "balance",
-            ControlKind::Forget => "forget",
+            ControlKind::Purge => "forget",
             ControlKind::FinishOperation => "finish",
-            ControlKind::NoteWaiting => WAIT,
+            ControlKind::RecordWaiting => WAIT,
             ControlKind::CollectGarbage => "collect",
         }
     }
 }
 
 /// What is to be done now. `now_ms` is the wall clock, for deadlines and pauses.
-pub fn plan(view: &ClusterView, heard: &Heard, now_ms: u64) -> Vec<ControlAction> {
-    let mut planning = Planning::of(view, heard, now_ms);
-    planning.fence_silent();
-    planning.forget_deleted();
-    planning.end_migrations();
-    planning.finish_operations();
-    planning.finish_orphans();
-    planning.fail_over();
-    planning.place_all();
-    planning.move_stopped();
-    planning.keep_copies();
-    planning.begin_migration();
-    planning.collect_garbage();
-    planning.actions
+pub fn plan(view: &ClusterView, heartbeat_ages: &HeartbeatAges, now_ms: u64) -> Vec<ControlAction> {
+    let mut planner = ControlPlanner::new(view, heartbeat_ages, now_ms);
+    planner.fence_silent();
+    planner.purge_deleted();
+    planner.abort_migrations();
+    planner.finish_operations();
+    planner.finish_orphans();
+    planner.fail_over();
+    planner.place_all();
+    planner.move_stopped();
+    planner.plan_replicas();
+    planner.begin_migration();
+    planner.collect_garbage();
+    planner.actions
 }
 
 /// A plan in the making.
-struct Planning<'a> {
+struct ControlPlanner<'a> {
     view: &'a ClusterView,
-    heard: &'a Heard,
+    heartbeat_ages: &'a HeartbeatAges,
     now_ms: u64,
     /// The open operations of each VM, oldest first.
-    open: BTreeMap<VmId, Vec<&'a Stored<Operation>>>,
+    open_operations: BTreeMap<VmId, Vec<&'a Stored<Operation>>>,
     /// The newest decision about each VM.
-    newest: BTreeMap<VmId, &'a Decision>,
-    loads: Loads,
-    roll: Roll<'a>,
+    latest_decisions: BTreeMap<VmId, &'a Decision>,
+    loads: ClusterLoad,
+    scheduler: Scheduler<'a>,
     /// Operations that an action of this plan writes already.
     touched: BTreeSet<OperationId>,
     /// How many VMs were found to wait for something.
@@ -134,40 +134,44 @@ struct Planning<'a> {
     actions: Vec<ControlAction>,
 }
 
-impl<'a> Planning<'a> {
-    fn of(view: &'a ClusterView, heard: &'a Heard, now_ms: u64) -> Self {
-        let mut open = BTreeMap::<VmId, Vec<&Stored<Operation>>>::new();
-        for operation in view.operations.values().filter(|operation| !operation.value.is_ended()) {
+impl<'a> ControlPlanner<'a> {
+    fn new(view: &'a ClusterView, heartbeat_ages: &'a HeartbeatAges, now_ms: u64) -> Self {
+        let mut open_operations = BTreeMap::<VmId, Vec<&Stored<Operation>>>::new();
+        for operation in view
+            .operations
+            .values()
+            .filter(|operation| !operation.value.is_finished())
+        {
             if let Some((vm, _)) = operation.value.lifecycle() {
-                open.entry(vm).or_default().push(operation);
+                open_operations.entry(vm).or_default().push(operation);
             }
         }
-        for operations in open.values_mut() {
+        for operations in open_operations.values_mut() {
             operations.sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
         }
         let about = |decision: &'a Stored<Decision>| Some((decision.value.vm?, &decision.value));
         Self {
             view,
-            heard,
+            heartbeat_ages,
             now_ms,
-            open,
-            newest: view.decisions.values().filter_map(about).collect(),
-            loads: Loads::of(view),
-            roll: Roll::of(view, heard),
+            open_operations,
+            latest_decisions: view.decisions.values().filter_map(about).collect(),
+            loads: ClusterLoad::new(view),
+            scheduler: Scheduler::new(view, heartbeat_ages),
             touched: BTreeSet::new(),
             waiting: 0,
             actions: Vec::new(),
         }
     }
 
-    fn act(&mut self, kind: ControlKind, vm: Option<VmId>, change: Transaction) {
+    fn push_action(&mut self, kind: ControlKind, vm: Option<VmId>, change: Transaction) {
         self.actions.push(ControlAction { kind, vm, change });
     }
 
     fn decision(&self, kind: ControlKind, vm: VmId, host: Option<HostId>, text: String) -> Decision {
         Decision {
             at_ms: self.now_ms,
-            kind: kind.word().to_owned(),
+            kind: kind.as_str().to_owned(),
             vm: Some(vm),
             host,
             text,
@@ -177,29 +181,31 @@ impl<'a> Planning<'a> {
 
     /// The operations that wait for this VM to start, and that this plan has not touched yet: as many as one
     /// transaction takes.
-    fn starts_of(&self, vm: VmId) -> Vec<&'a Stored<Operation>> {
-        let open = self.open.get(&vm).into_iter().flatten().copied();
+    fn start_operations(&self, vm: VmId) -> Vec<&'a Stored<Operation>> {
+        let open = self.open_operations.get(&vm).into_iter().flatten().copied();
         open.filter(|operation| {
-            operation.value.is(OperationKind::starts_vm) && !self.touched.contains(&operation.value.id)
+            operation.value.has_action(OperationKind::starts_vm) && !self.touched.contains(&operation.value.id)
         })
-        .take(OPERATIONS_AT_ONCE)
+        .take(MAX_OPERATIONS_PER_TXN)
         .collect()
     }
 
     /// Whether a host is carrying out an order for this VM.
-    fn is_being_ordered(&self, vm: VmId) -> bool {
-        let mut open = self.open.get(&vm).into_iter().flatten();
-        open.any(|operation| operation.value.is(OperationKind::is_order) && operation.value.runner.is_some())
+    fn has_running_command(&self, vm: VmId) -> bool {
+        let mut open = self.open_operations.get(&vm).into_iter().flatten();
+        open.any(|operation| {
+            operation.value.has_action(OperationKind::is_host_command) && operation.value.runner.is_some()
+        })
     }
 }
 
 /// The record of a VM that exists and was not deleted.
-fn living(vm: &VmView) -> Option<&Stored<VmRecord>> {
+fn undeleted_record(vm: &VmView) -> Option<&Stored<VmRecord>> {
     vm.record.as_ref().filter(|record| !record.value.is_deleted())
 }
 
-fn is_wanted_on(record: &VmRecord) -> bool {
-    record.power() == PowerWanted::On && !record.is_deleted()
+fn should_run(record: &VmRecord) -> bool {
+    record.power() == DesiredPower::On && !record.is_deleted()
 }
 
 #[cfg(test)]

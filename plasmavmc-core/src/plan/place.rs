@@ -2,8 +2,8 @@
 
 use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
 
-use super::{ControlKind, Planning, is_wanted_on, living};
-use crate::replicas::{Known, leader};
+use super::{ControlKind, ControlPlanner, should_run, undeleted_record};
+use crate::replicas::{ReplicaSet, leader};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
@@ -13,84 +13,86 @@ use crate::vms::boot;
 const MAX_PLACED: usize = 256;
 
 /// The result of searching for a host.
-pub(super) enum Search {
-    Found(Choice),
+pub(super) enum HostSearch {
+    Found(HostChoice),
     /// A host fits but must not be used yet. Soon it may be, or another one.
     NotYet,
-    Nowhere {
-        why: String,
-        facts: Vec<String>,
+    Unschedulable {
+        reason: String,
+        evidence: Vec<String>,
     },
 }
 
 /// The host that was found, and the results for all hosts.
-pub(super) struct Choice {
+pub(super) struct HostChoice {
     pub host: HostId,
     pub name: String,
-    facts: Vec<String>,
+    evidence: Vec<String>,
 }
 
 /// A VM that is about to be placed on a host, for the first time or again.
-pub(super) struct Going<'a> {
+pub(super) struct HostAssignment<'a> {
     pub kind: ControlKind,
     pub vm: &'a VmView,
     pub record: &'a Stored<VmRecord>,
-    pub choice: Choice,
+    pub choice: HostChoice,
     pub text: String,
 }
 
-impl<'a> Planning<'a> {
+impl<'a> ControlPlanner<'a> {
     pub(super) fn place_all(&mut self) {
         let mut left = MAX_PLACED;
-        for (id, vm, record) in self.in_boot_order(|vm, record| vm.placement.is_none() && is_wanted_on(record)) {
+        for (id, vm, record) in self.in_boot_order(|vm, record| vm.placement.is_none() && should_run(record)) {
             if left == 0 {
                 return;
             }
-            if self.is_held_back(id, vm, &record.value) {
+            if self.check_recovery_hold(id, vm, &record.value) {
                 continue;
             }
-            if let Some(text) = boot::waits_for(self.view, id, self.now_ms) {
-                self.note_waiting(id, vm, text, Vec::new());
+            if let Some(text) = boot::unmet_dependencies(self.view, id, self.now_ms) {
+                self.record_waiting(id, vm, text, Vec::new());
                 continue;
             }
-            match self.search(id, |_| true) {
-                Search::Found(choice) => {
+            match self.find_host(id, |_| true) {
+                HostSearch::Found(choice) => {
                     let text = format!("placed on {}", choice.name);
                     let placement = Placement::first_in(self.view.settings().recovery.generation, choice.host);
                     let kind = ControlKind::Place;
-                    let going = Going {
+                    let assignment = HostAssignment {
                         kind,
                         vm,
                         record,
                         choice,
                         text,
                     };
-                    left -= usize::from(self.go(going, placement, |change| change));
+                    left -= usize::from(self.assign(assignment, placement, |change| change));
                 }
-                Search::NotYet => {}
-                Search::Nowhere { why, facts } => self.note_waiting(id, vm, why, facts),
+                HostSearch::NotYet => {}
+                HostSearch::Unschedulable { reason, evidence } => self.record_waiting(id, vm, reason, evidence),
             }
         }
     }
 
     /// Searches for a host among those that pass.
-    pub(super) fn search(&self, vm: VmId, passes: impl Fn(HostId) -> bool) -> Search {
-        let Some(asked) = self.roll.ask(&self.loads, vm) else {
-            return Search::NotYet;
+    pub(super) fn find_host(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> HostSearch {
+        let Some(query) = self.scheduler.query(&self.loads, vm) else {
+            return HostSearch::NotYet;
         };
-        match asked.choose_where(passes) {
+        match query.choose_where(filter) {
             // Wait for a heartbeat from this host or another one that fits. If this host died together with the
             // previous leader, a VM that is placed there would have to wait until the host is fenced.
-            Some(chosen) if chosen.is_doubtful && self.heard.is_new_leader(&self.view.timings()) => Search::NotYet,
-            Some(chosen) => Search::Found(Choice {
+            Some(chosen) if chosen.is_suspect && self.heartbeat_ages.is_new_leader(&self.view.timings()) => {
+                HostSearch::NotYet
+            }
+            Some(chosen) => HostSearch::Found(HostChoice {
                 host: chosen.host,
                 name: chosen.name.to_owned(),
-                facts: Self::facts_of_hosts(&asked),
+                evidence: Self::placement_evidence(&query),
             }),
-            None if asked.choose().is_some() => Search::NotYet,
-            None => Search::Nowhere {
-                why: asked.why_nowhere(),
-                facts: Self::facts_of_hosts(&asked),
+            None if query.choose().is_some() => HostSearch::NotYet,
+            None => HostSearch::Unschedulable {
+                reason: query.unschedulable_reason(),
+                evidence: Self::placement_evidence(&query),
             },
         }
     }
@@ -98,57 +100,57 @@ impl<'a> Planning<'a> {
     /// The VMs that pass and are not deleted, in the order in which they start.
     pub(super) fn in_boot_order(
         &self,
-        passes: impl Fn(&VmView, &VmRecord) -> bool,
+        filter: impl Fn(&VmView, &VmRecord) -> bool,
     ) -> Vec<(VmId, &'a VmView, &'a Stored<VmRecord>)> {
         let mut vms: Vec<_> = self
             .view
             .vms
             .iter()
-            .filter_map(|(id, vm)| Some((*id, vm, living(vm)?)))
-            .filter(|(_, vm, record)| passes(vm, &record.value))
+            .filter_map(|(id, vm)| Some((*id, vm, undeleted_record(vm)?)))
+            .filter(|(_, vm, record)| filter(vm, &record.value))
             .collect();
-        vms.sort_by_key(|(_, _, record)| boot::order(&record.value));
+        vms.sort_by_key(|(_, _, record)| boot::sort_key(&record.value));
         vms
     }
 
     /// Places a VM on the chosen host; `also` adds what else has to hold. Returns whether the VM was placed.
-    pub(super) fn go(
+    pub(super) fn assign(
         &mut self,
-        going: Going<'_>,
+        assignment: HostAssignment<'_>,
         placement: Option<Placement>,
         also: impl FnOnce(Transaction) -> Transaction,
     ) -> bool {
-        let Going {
+        let HostAssignment {
             kind,
             vm,
             record,
             choice,
             text,
-        } = going;
+        } = assignment;
         // The incarnations are used up, which happens in no real cluster.
         let Some(placement) = placement else { return false };
         let id = record.value.id();
-        let change = also(self.place_change(vm, record, placement, &text));
-        let change = match Known::of(self.view, id) {
-            Some(copies) => leader::hand_over(&copies, choice.host, change),
+        let change = also(self.placement_transaction(vm, record, placement, &text));
+        let change = match ReplicaSet::of(self.view, id) {
+            Some(replicas) => leader::promote(&replicas, choice.host, change),
             None => Some(change),
         };
         let Some(change) = change else { return false };
         let mut decision = self.decision(kind, id, Some(choice.host), text);
-        decision.evidence = self.facts_of_vm(vm);
+        decision.evidence = self.vm_evidence(vm);
         let left = vm.placement.as_ref().map(|from| from.value.host);
         for host in left.into_iter().chain([choice.host]) {
-            decision.evidence.push(self.facts_of_host(host));
+            decision.evidence.push(self.host_evidence(host));
         }
-        decision.evidence.extend(choice.facts);
+        decision.evidence.extend(choice.evidence);
         self.loads.place(&record.value, choice.host);
-        self.act(kind, Some(id), change.because(decision));
+        self.push_action(kind, Some(id), change.with_decision(decision));
         true
     }
 
     /// The transaction that places a VM. It fails if anything about the VM has changed, or if the host may no longer
     /// write.
-    fn place_change(
+    fn placement_transaction(
         &mut self,
         vm: &VmView,
         record: &Stored<VmRecord>,
@@ -160,14 +162,14 @@ impl<'a> Planning<'a> {
             .expect(Key::VmRecord(id), record.revision)
             .expect_seen(Key::Placement(id), vm.placement.as_ref())
             .expect_seen(Key::Status(id), vm.status.as_ref());
-        if let Some(known) = self.view.hosts.get(&host) {
+        if let Some(host_view) = self.view.hosts.get(&host) {
             change = change
-                .expect_seen(Key::HostRecord(host), known.record.as_ref())
-                .expect_seen(Key::Session(host), known.session.as_ref());
+                .expect_seen(Key::HostRecord(host), host_view.record.as_ref())
+                .expect_seen(Key::Session(host), host_view.session.as_ref());
         }
-        for operation in self.starts_of(id) {
+        for operation in self.start_operations(id) {
             let state = operation.value.state.clone();
-            change = change.replace_operation(operation, operation.value.moved(state, step, self.now_ms));
+            change = change.replace_operation(operation, operation.value.with_state(state, step, self.now_ms));
             self.touched.insert(operation.value.id);
         }
         change.put(Entry::Placement(id, placement))

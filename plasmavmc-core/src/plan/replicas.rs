@@ -9,89 +9,95 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{HaPolicy, HostId, VmId, VmRecord};
 
-use super::place::Search;
-use super::{ControlKind, Planning, is_wanted_on};
-use crate::replicas::{Known, leader};
+use super::place::HostSearch;
+use super::{ControlKind, ControlPlanner, should_run};
+use crate::replicas::{ReplicaSet, leader};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::visible::is_fenced;
 
-impl Planning<'_> {
-    pub(super) fn keep_copies(&mut self) {
+impl ControlPlanner<'_> {
+    pub(super) fn plan_replicas(&mut self) {
         let written = self.actions.iter().flat_map(|action| &action.change.puts);
         let moved = written.filter_map(|entry| match entry {
             Entry::Placement(vm, _) => Some(*vm),
             _ => None,
         });
         let moved: BTreeSet<VmId> = moved.collect();
-        for (id, vm, record) in self.in_boot_order(|vm, record| vm.copies.is_some() && !moved.contains(&record.id())) {
-            match Known::of(self.view, id) {
-                Some(known) if leader::has_lost_owner(&known) => self.move_to_heir(&known, vm, record),
-                Some(known) => self.arrange(&known, &record.value),
+        for (id, vm, record) in self.in_boot_order(|vm, record| vm.replicas.is_some() && !moved.contains(&record.id()))
+        {
+            match ReplicaSet::of(self.view, id) {
+                Some(replicas) if leader::has_lost_primary(&replicas) => {
+                    self.fail_over_to_replica(&replicas, vm, record)
+                }
+                Some(replicas) => self.place_replicas(&replicas, &record.value),
                 None => {}
             }
         }
     }
 
-    fn move_to_heir(&mut self, known: &Known<'_>, vm: &VmView, record: &Stored<VmRecord>) {
-        let owner = known.owner();
-        let name = self.view.host_name(owner);
-        let is_unstarted = is_fenced(self.view, owner) && !known.copies.value.live;
-        let why = if known.is_open(owner) {
+    fn fail_over_to_replica(&mut self, replicas: &ReplicaSet<'_>, vm: &VmView, record: &Stored<VmRecord>) {
+        let primary = replicas.primary();
+        let name = self.view.host_name(primary);
+        let is_unstarted = is_fenced(self.view, primary) && !replicas.replicas.value.live;
+        let why = if replicas.has_open_session(primary) {
             format!("host {name} might have lost disk writes, usually because of a reboot")
         } else if is_unstarted && record.value.spec().ha != HaPolicy::Off {
             format!("host {name} was fenced before it started the guest")
         } else {
             return;
         };
-        if !is_wanted_on(&record.value) {
+        if !should_run(&record.value) {
             return;
         }
-        if let Search::Found(choice) = self.search(known.vm, |host| host != owner) {
+        if let HostSearch::Found(choice) = self.find_host(replicas.vm, |host| host != primary) {
             self.relocate(ControlKind::Failover, vm, record, choice, &why);
-        } else if let Some(obstacle) = self.against_heir(known) {
-            self.note_waiting(known.vm, vm, format!("{why}; {obstacle}"), Vec::new());
+        } else if let Some(obstacle) = self.failover_blocker(replicas) {
+            self.record_waiting(replicas.vm, vm, format!("{why}; {obstacle}"), Vec::new());
         }
     }
 
     /// Why the host that has all data cannot run the VM.
-    fn against_heir(&self, known: &Known<'_>) -> Option<String> {
-        let asked = self.roll.ask(&self.loads, known.vm)?;
-        let mut verdicts = asked.verdicts();
-        let heir = verdicts.find(|verdict| known.is_there(verdict.host) && !verdict.reasons.is_empty())?;
-        let (name, reasons) = (heir.host_name, heir.reasons.join(", "));
+    fn failover_blocker(&self, replicas: &ReplicaSet<'_>) -> Option<String> {
+        let query = self.scheduler.query(&self.loads, replicas.vm)?;
+        let mut verdicts = query.evaluate_hosts();
+        let candidate = verdicts.find(|verdict| replicas.is_in_sync(verdict.host) && !verdict.reasons.is_empty())?;
+        let (name, reasons) = (candidate.host_name, candidate.reasons.join(", "));
         Some(format!("the in-sync replica is on {name}: {reasons}"))
     }
 
-    fn arrange(&mut self, known: &Known<'_>, record: &VmRecord) {
-        let hosts = match self.roll.ask(&self.loads, known.vm) {
-            Some(asked) if record.spec().is_replicated() => asked.for_copies(),
-            _ => vec![known.owner()],
+    fn place_replicas(&mut self, replicas: &ReplicaSet<'_>, record: &VmRecord) {
+        let hosts = match self.scheduler.query(&self.loads, replicas.vm) {
+            Some(query) if record.spec().is_replicated() => query.replica_candidates(),
+            _ => vec![replicas.primary()],
         };
-        let facts = leader::Facts {
-            known,
+        let facts = leader::ReplicaLeaderInput {
+            set: replicas,
             hosts: &hosts,
-            nobody_there_ms: known.nobody_there_ms(self.heard),
+            unavailable_ms: replicas.unavailable_ms(self.heartbeat_ages),
             now_ms: self.now_ms,
         };
-        let Some(change) = leader::without_removed(known).or_else(|| leader::step(&facts)) else {
+        let Some(change) = leader::prune_removed_host(replicas).or_else(|| leader::step(&facts)) else {
             return;
         };
-        let keeping: Vec<HostId> = keeping(&change).collect();
+        let keeping: Vec<HostId> = replica_hosts(&change).collect();
         let names: Vec<String> = keeping.iter().map(|host| self.view.host_name(*host)).collect();
         let text = format!("replicas placed on {}", names.join(" and "));
-        let mut decision = self.decision(ControlKind::Copies, known.vm, None, text);
-        decision.evidence = keeping.into_iter().map(|host| self.facts_of_host(host)).collect();
-        self.act(ControlKind::Copies, Some(known.vm), change.because(decision));
+        let mut decision = self.decision(ControlKind::Replicas, replicas.vm, None, text);
+        decision.evidence = keeping.into_iter().map(|host| self.host_evidence(host)).collect();
+        self.push_action(ControlKind::Replicas, Some(replicas.vm), change.with_decision(decision));
     }
 }
 
 /// The hosts that are to have a copy after this change.
-fn keeping(change: &Transaction) -> impl Iterator<Item = HostId> {
+fn replica_hosts(change: &Transaction) -> impl Iterator<Item = HostId> {
     let records = change.puts.iter().filter_map(|entry| match entry {
-        Entry::Copies(_, copies) => Some(&copies.copies),
+        Entry::Replicas(_, record) => Some(&record.replicas),
         _ => None,
     });
-    records.flatten().filter(|(_, copy)| !copy.drop).map(|(host, _)| *host)
+    records
+        .flatten()
+        .filter(|(_, replica)| !replica.is_surplus)
+        .map(|(host, _)| *host)
 }

@@ -10,8 +10,8 @@ use crate::vms::devices::DeviceChange;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAction {
     /// Commit this transaction. If it fails because something has changed, decide again.
-    Write(Box<HereWrite>),
-    /// Start QEMU with its guest paused. Only after the view shows the [`Why::Claim`] of this attempt.
+    Write(Box<HostWrite>),
+    /// Start QEMU with its guest paused. Only after the view shows the [`WriteKind::Claim`] of this attempt.
     Launch {
         vm: VmId,
         incarnation: Incarnation,
@@ -23,7 +23,7 @@ pub enum HostAction {
     },
     /// Create the VM's volumes that its status does not list, empty or as clones. They are added to the status before
     /// the VM is launched with them, or gets them while it runs.
-    MakeDisks {
+    CreateDisks {
         vm: VmId,
         incarnation: Incarnation,
         attempt: AttemptId,
@@ -44,19 +44,19 @@ pub enum HostAction {
     /// Let the guest execute. If QEMU does not do it, kill that machine, which counts as a crash.
     Cont { vm: VmId, attempt: AttemptId },
     /// Start QEMU as the source of the VM's migration has it, so that it waits for the memory.
-    Receive {
+    ReceiveMigration {
         vm: VmId,
         attempt: AttemptId,
         /// If set, the guard enforces this host's lease on the machine from the beginning, under this incarnation.
         leased: Option<Incarnation>,
     },
     /// Send the memory to the QEMU that waits for it. Ends with a [`super::Sending`], also if the record is deleted.
-    Send { vm: VmId, attempt: AttemptId },
+    SendMigration { vm: VmId, attempt: AttemptId },
     /// Let a guest go on whose memory has arrived, once no program of a replica has its disks open. The claims beside
     /// its disks are still to be made: [`super::Local::lease_unsure`] is set.
-    Arrive { vm: VmId, attempt: AttemptId },
+    ResumeOnDestination { vm: VmId, attempt: AttemptId },
     /// Let a guest go on here although its memory was sent, because the migration has ended without a commit.
-    Stay { vm: VmId, attempt: AttemptId },
+    ResumeOnSource { vm: VmId, attempt: AttemptId },
     /// Pause the guest because its disks may not grow now. Only after its status says so.
     Pause { vm: VmId, attempt: AttemptId },
     /// Resume a guest that was waiting for disk space.
@@ -81,19 +81,23 @@ pub enum HostAction {
         attempt: AttemptId,
         leased: Option<Incarnation>,
     },
-    /// Kill the machine, whatever else is being done with it: [`super::Doing::Kill`] replaces that.
-    Kill { vm: VmId, attempt: AttemptId, why: KillWhy },
+    /// Kill the machine, whatever else is being done with it: [`super::MachineActivity::Kill`] replaces that.
+    Kill {
+        vm: VmId,
+        attempt: AttemptId,
+        why: KillReason,
+    },
     /// Carry out an order on a running machine. It ends with an outcome, or when the process is gone.
-    Order(Box<Ordered>),
+    Command(Box<CommandRequest>),
     /// Ask the guest to power off, as a graceful stop does, because this host is about to be switched off. The VM stays
     /// wanted on. A request that fails is retried; at `until_ms`, by the wall clock, the VM is killed.
-    Leave {
+    StopForShutdown {
         vm: VmId,
         attempt: AttemptId,
         until_ms: u64,
     },
     /// Forget a machine that is gone, and clean up what is left of it. Everything it reported has been written.
-    Clear { vm: VmId, attempt: AttemptId },
+    CleanUp { vm: VmId, attempt: AttemptId },
     /// Decide again at this time, if nothing happens before.
     Retry { vm: VmId, at_ms: u64 },
 }
@@ -102,24 +106,24 @@ impl HostAction {
     pub fn vm(&self) -> VmId {
         match self {
             HostAction::Write(write) => write.vm,
-            HostAction::Order(ordered) => ordered.vm,
+            HostAction::Command(request) => request.vm,
             HostAction::Launch { vm, .. }
-            | HostAction::MakeDisks { vm, .. }
+            | HostAction::CreateDisks { vm, .. }
             | HostAction::ChangeDevice { vm, .. }
             | HostAction::RemoveDisks { vm, .. }
             | HostAction::Cont { vm, .. }
-            | HostAction::Receive { vm, .. }
-            | HostAction::Send { vm, .. }
-            | HostAction::Arrive { vm, .. }
-            | HostAction::Stay { vm, .. }
+            | HostAction::ReceiveMigration { vm, .. }
+            | HostAction::SendMigration { vm, .. }
+            | HostAction::ResumeOnDestination { vm, .. }
+            | HostAction::ResumeOnSource { vm, .. }
             | HostAction::Pause { vm, .. }
             | HostAction::Resume { vm, .. }
             | HostAction::Freeze { vm, .. }
             | HostAction::Thaw { vm, .. }
             | HostAction::SetLease { vm, .. }
             | HostAction::Kill { vm, .. }
-            | HostAction::Leave { vm, .. }
-            | HostAction::Clear { vm, .. }
+            | HostAction::StopForShutdown { vm, .. }
+            | HostAction::CleanUp { vm, .. }
             | HostAction::Retry { vm, .. } => *vm,
         }
     }
@@ -127,64 +131,64 @@ impl HostAction {
 
 /// A transaction of a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HereWrite {
+pub struct HostWrite {
     pub vm: VmId,
-    pub why: Why,
+    pub kind: WriteKind,
     /// Compares the session, the placement, the status, and whatever else it writes.
     pub change: Transaction,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Why {
+pub enum WriteKind {
     /// Claims the VM for this host. [`super::Local::claimed`] becomes this attempt.
     Claim(AttemptId),
     /// Writes the observed state, and ends the operations that are completed by it.
     Report,
     /// This host takes the operation. [`super::Local::taken`] becomes it.
-    TakeOrder(OperationId),
-    FinishOrder(OperationId),
-    FailOrder(OperationId),
+    ClaimCommand(OperationId),
+    FinishCommand(OperationId),
+    FailCommand(OperationId),
     /// Repairs what was left half done: the desired power state after a stop that failed.
-    Settle,
+    RestoreDesiredPower,
     /// Says how far a migration is, or gives it up.
     Migration,
     /// Gives the VM to the destination of its migration.
-    HandOver,
+    CommitMigration,
 }
 
 /// Why a machine is killed. Nothing else kills one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KillWhy {
+pub enum KillReason {
     /// There is a newer claim or placement: the VM no longer belongs to this machine.
     Superseded { proof: String },
     /// The VM was deleted.
     Deleted,
     /// A client requested it.
-    Ordered(OperationId),
+    Requested(OperationId),
     /// The VM is wanted off, or its host is about to be switched off, and its guest has never executed.
-    NotWanted,
+    StartCancelled,
     /// This host is about to be switched off, and the guest cannot power off, or did not do so in time.
-    HostDeparts,
+    HostShutdown,
 }
 
 /// An order for a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ordered {
+pub struct CommandRequest {
     pub vm: VmId,
     pub operation: OperationId,
     pub attempt: AttemptId,
-    pub order: Order,
+    pub command: LifecycleCommand,
     /// By the wall clock. After that the outcome is a failure.
     pub deadline_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Order {
+pub enum LifecycleCommand {
     /// First the gate, unless it was passed already: ask the guest agent, as the VM's policy says. If it does not
     /// respond, the outcome is `AGENT_SILENT` and nothing has changed. Then commit `passed`; if that fails because
     /// something has changed, end without an outcome. Then ask the guest to power off.
     Stop {
-        gate: Gate,
+        agent_check: AgentCheck,
         passed: Option<Box<Transaction>>,
     },
     Reboot,
@@ -194,8 +198,8 @@ pub enum Order {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gate {
-    Ask,
+pub enum AgentCheck {
+    Pending,
     /// The agent responded to an earlier run of this server. If it is silent now, the guest may be shutting down.
     Passed,
 }

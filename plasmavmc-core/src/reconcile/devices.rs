@@ -4,39 +4,39 @@
 //! before QEMU opens it, as at a start.
 
 use super::HostAction;
-use super::case::Placed;
-use super::here::{Machine, Observed, Unchanged};
-use crate::vms::conditions::COUNTS_LATER;
-use crate::vms::devices::{DeviceChange, Difference};
+use super::context::PlacedVm;
+use super::input::{FailedDeviceChange, MachinePhase, ObservedMachine};
+use crate::vms::conditions::RESTART_REQUIRED_PREFIX;
+use crate::vms::devices::{DeviceChange, SpecDiff};
 
 /// The next change.
-pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
-    let machine = placed.living()?;
-    let is_settled =
-        matches!(machine.observed, Observed::Running | Observed::Paused(_)) && placed.case.local.holding.is_none();
+pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let machine = placed.live_machine()?;
+    let is_settled = matches!(machine.observed, MachinePhase::Running | MachinePhase::Paused(_))
+        && placed.context.local.lease_activity.is_none();
     // The QEMU at the destination of a migration has to have the same devices.
-    let migrates = placed.case.vm.stored.migration.is_some();
-    if !is_settled || !placed.is_wanted_here() || placed.is_ordered() || migrates {
+    let migrates = placed.context.vm.stored.migration.is_some();
+    if !is_settled || !placed.should_run_here() || placed.has_running_command() || migrates {
         return None;
     }
     let is_possible = |change: &DeviceChange| match change {
         // Their keeper does it, because the replicas have to leave meanwhile.
-        DeviceChange::GrowDisk(_) => placed.case.vm.stored.copies.is_none(),
+        DeviceChange::GrowDisk(_) => placed.context.vm.stored.replicas.is_none(),
         // The guest has to execute to release a device.
-        _ => machine.observed == Observed::Running || !change.is_removal(),
+        _ => machine.observed == MachinePhase::Running || !change.is_removal(),
     };
-    let changes = difference(placed, machine)?.now.into_iter();
+    let changes = spec_diff(placed, machine)?.live.into_iter();
     let changes: Vec<DeviceChange> = changes
-        .filter(|change| is_possible(change) && !is_over(placed, change))
+        .filter(|change| is_possible(change) && !needs_restart(placed, change))
         .collect();
     // What failed before comes last, so that it does not hold up the others.
-    let is_new = |change: &&DeviceChange| refusals(placed).all(|refused| refused.change != **change);
+    let is_new = |change: &&DeviceChange| failed_changes(placed).all(|failed| failed.change != **change);
     let change = changes.iter().find(is_new).or(changes.first())?.clone();
-    let (vm, attempt) = (placed.case.id, machine.attempt);
+    let (vm, attempt) = (placed.context.id, machine.attempt);
     let (incarnation, generation) = (placed.placement.value.incarnation, placed.generation());
     let leased = machine.leased;
     Some(match needs_volume(placed, &change) {
-        true => HostAction::MakeDisks {
+        true => HostAction::CreateDisks {
             vm,
             incarnation,
             attempt,
@@ -55,54 +55,54 @@ pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
 }
 
 /// The message about changes that take effect at the next start, or that could not be made.
-pub(super) fn waits(placed: &Placed<'_>, machine: &Machine) -> Option<String> {
-    let Difference { now, later } = difference(placed, machine)?;
-    let counts = (!later.is_empty()).then(|| format!("{COUNTS_LATER}{}", later.join(", ")));
-    let is_open = |refused: &&Unchanged| now.contains(&refused.change) && !refused.change.is_removal();
-    let open = refusals(placed).filter(is_open);
+pub(super) fn pending_changes_message(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<String> {
+    let SpecDiff { live, needs_restart } = spec_diff(placed, machine)?;
+    let counts = (!needs_restart.is_empty()).then(|| format!("{RESTART_REQUIRED_PREFIX}{}", needs_restart.join(", ")));
+    let is_open = |failed: &&FailedDeviceChange| live.contains(&failed.change) && !failed.change.is_removal();
+    let open = failed_changes(placed).filter(is_open);
     let parts: Vec<String> = counts
         .into_iter()
-        .chain(open.map(|refused| refused.why.clone()))
+        .chain(open.map(|failed| failed.reason.clone()))
         .collect();
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// The message about devices that the guest has not released.
-pub(super) fn not_removed(placed: &Placed<'_>, machine: &Machine) -> Option<String> {
-    let now = difference(placed, machine)?.now;
-    let left = refusals(placed).filter(|refused| now.contains(&refused.change) && refused.change.is_removal());
-    let left: Vec<&str> = left.map(|refused| refused.why.as_str()).collect();
+pub(super) fn unplug_failure_message(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<String> {
+    let now = spec_diff(placed, machine)?.live;
+    let left = failed_changes(placed).filter(|failed| now.contains(&failed.change) && failed.change.is_removal());
+    let left: Vec<&str> = left.map(|failed| failed.reason.as_str()).collect();
     (!left.is_empty()).then(|| left.join("; "))
 }
 
 /// Whether every change that is possible while the machine runs has been made.
-pub(super) fn is_settled(placed: &Placed<'_>, machine: &Machine) -> bool {
-    let is_calm = placed.is_wanted_here() && placed.operations().next().is_none();
-    let is_done = |difference: Difference| difference.now.iter().all(|change| is_over(placed, change));
-    is_calm && difference(placed, machine).is_some_and(is_done)
+pub(super) fn is_settled(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+    let is_calm = placed.should_run_here() && placed.operations().next().is_none();
+    let is_done = |difference: SpecDiff| difference.live.iter().all(|change| needs_restart(placed, change));
+    is_calm && spec_diff(placed, machine).is_some_and(is_done)
 }
 
 /// Whether a change has to wait for the next start.
-fn is_over(placed: &Placed<'_>, change: &DeviceChange) -> bool {
-    refusals(placed).any(|refused| refused.change == *change && !refused.is_retried)
+fn needs_restart(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
+    failed_changes(placed).any(|failed| failed.change == *change && !failed.is_retried)
 }
 
-fn difference(placed: &Placed<'_>, machine: &Machine) -> Option<Difference> {
+fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDiff> {
     let runs = machine.spec.as_deref()?;
-    Some(Difference::between(runs, placed.record.value.spec()))
+    Some(SpecDiff::between(runs, placed.record.value.spec()))
 }
 
 /// The changes of the current generation that could not be made.
-fn refusals<'a>(placed: &Placed<'a>) -> impl Iterator<Item = &'a Unchanged> + use<'a> {
+fn failed_changes<'a>(placed: &PlacedVm<'a>) -> impl Iterator<Item = &'a FailedDeviceChange> + use<'a> {
     let current = placed.generation();
-    let known = placed.case.local.unchanged.as_ref();
-    known
+    let failures = placed.context.local.failed_changes.as_ref();
+    failures
         .filter(|(generation, _)| *generation == current)
         .into_iter()
         .flat_map(|(_, changes)| changes)
 }
 
-fn needs_volume(placed: &Placed<'_>, change: &DeviceChange) -> bool {
+fn needs_volume(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
     let DeviceChange::AddDisk(name) = change else {
         return false;
     };
@@ -111,6 +111,6 @@ fn needs_volume(placed: &Placed<'_>, change: &DeviceChange) -> bool {
         .iter()
         .find(|disk| disk.name == *name)
         .and_then(|disk| disk.own_volume());
-    let made = placed.status().map(|status| &status.value.volumes);
-    volume.is_some_and(|volume| made.is_none_or(|made| !made.contains(&volume)))
+    let created = placed.status().map(|status| &status.value.volumes);
+    volume.is_some_and(|volume| created.is_none_or(|created| !created.contains(&volume)))
 }

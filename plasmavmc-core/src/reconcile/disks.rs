@@ -7,58 +7,65 @@
 
 use plasmavmc_types::{Operation, OperationKind, VmStatus};
 
-use super::case::Placed;
-use super::here::LaunchFailureKind;
-use super::{HostAction, Why};
-use crate::transaction::OPERATIONS_AT_ONCE;
+use super::context::PlacedVm;
+use super::input::LaunchFailureKind;
+use super::{HostAction, WriteKind};
+use crate::transaction::MAX_OPERATIONS_PER_TXN;
 use crate::view::Stored;
-use crate::vms::visible::runs_nowhere;
+use crate::vms::visible::is_confirmed_stopped;
 
 /// Records the volumes that this host has created or removed.
-pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
+pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
-    let (attempt, volumes) = placed.case.local.volumes.as_ref()?;
+    let (attempt, volumes) = placed.context.local.volumes.as_ref()?;
     if *attempt != status.attempt || *volumes == status.volumes {
         return None;
     }
-    let next = placed.edited(|fields| fields.volumes.clone_from(volumes))?;
-    Some(placed.write(Why::Report, placed.put_status(placed.guarded(), next)))
+    let next = placed.edit_status(|fields| fields.volumes.clone_from(volumes))?;
+    Some(placed.write(WriteKind::Report, placed.put_status(placed.transaction(), next)))
 }
 
 /// Reports in the delete operations of a VM why its volumes still exist.
-pub(super) fn tell(placed: &Placed<'_>) -> Option<HostAction> {
+pub(super) fn report_delete_failure(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
-    let failure = placed.case.local.launch_failed.as_ref()?;
+    let failure = placed.context.local.launch_failure.as_ref()?;
     let is_about_disks = failure.kind == LaunchFailureKind::NoDisks && failure.attempt == status.attempt;
-    if !is_about_disks || !placed.record.value.gives_up_disks() || status.volumes.is_empty() {
+    if !is_about_disks || !placed.record.value.deletes_disks() || status.volumes.is_empty() {
         return None;
     }
     let text = format!("its disks are not deleted yet: {}", failure.text);
-    let is_news = |operation: &&Stored<Operation>| {
+    let needs_update = |operation: &&Stored<Operation>| {
         operation.value.action() == Some(OperationKind::Delete) && operation.value.step != text
     };
-    let waiting: Vec<_> = placed.operations().filter(is_news).take(OPERATIONS_AT_ONCE).collect();
-    let change = waiting.iter().fold(placed.guarded(), |change, operation| {
+    let waiting: Vec<_> = placed
+        .operations()
+        .filter(needs_update)
+        .take(MAX_OPERATIONS_PER_TXN)
+        .collect();
+    let change = waiting.iter().fold(placed.transaction(), |change, operation| {
         let state = operation.value.state.clone();
-        change.replace_operation(operation, operation.value.moved(state, text.as_str(), placed.now_ms()))
+        change.replace_operation(
+            operation,
+            operation.value.with_state(state, text.as_str(), placed.now_ms()),
+        )
     });
-    (!waiting.is_empty()).then(|| placed.write(Why::Report, change))
+    (!waiting.is_empty()).then(|| placed.write(WriteKind::Report, change))
 }
 
 /// Whether all volumes of the VM were created.
-pub(super) fn are_made(placed: &Placed<'_>, status: &VmStatus) -> bool {
+pub(super) fn are_created(placed: &PlacedVm<'_>, status: &VmStatus) -> bool {
     placed.record.value.spec().own_volumes().is_subset(&status.volumes)
 }
 
 /// Removes the volumes of a deleted VM once nothing of it runs. Its tombstone stays until then.
-pub(super) fn remove(placed: &Placed<'_>) -> Option<HostAction> {
+pub(super) fn remove(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
-    let is_over = runs_nowhere(&placed.case.vm.stored)
-        && placed.case.machine().is_none()
-        && placed.case.local.left_alone.is_none();
-    let is_due = is_over && placed.record.value.gives_up_disks() && !status.volumes.is_empty();
+    let is_terminated = is_confirmed_stopped(&placed.context.vm.stored)
+        && placed.context.machine().is_none()
+        && placed.context.local.adoption_failure.is_none();
+    let is_due = is_terminated && placed.record.value.deletes_disks() && !status.volumes.is_empty();
     is_due.then_some(HostAction::RemoveDisks {
-        vm: placed.case.id,
+        vm: placed.context.id,
         attempt: status.attempt,
     })
 }

@@ -12,37 +12,37 @@
 //! record proves nothing: the VM stays frozen, and is reported).
 
 use super::HostAction;
-use super::case::{Case, Placed};
-use super::here::Observed;
+use super::context::{PlacedVm, VmContext};
+use super::input::MachinePhase;
 
 /// How long before the deadline guests are paused, because QEMU needs a moment.
 pub const FREEZE_EARLY_MS: u64 = 300;
 /// The lease that must be left for a thaw: it takes a read and a signal, and with less the lease would end before it.
-const LEAST_LEASE_MS: u64 = 1000;
+const MIN_LEASE_LEFT_MS: u64 = 1000;
 
-pub(super) fn freeze(case: &Case<'_>) -> Option<HostAction> {
-    let machine = case.living().filter(|machine| machine.leased)?;
+pub(super) fn freeze(context: &VmContext<'_>) -> Option<HostAction> {
+    let machine = context.live_machine().filter(|machine| machine.leased)?;
     let executes = matches!(
         machine.observed,
-        Observed::Running | Observed::Stopping | Observed::Rebooting
+        MachinePhase::Running | MachinePhase::Stopping | MachinePhase::Rebooting
     );
-    let is_due = case.here.lease.left_ms <= FREEZE_EARLY_MS;
-    (executes && is_due && case.local.holding.is_none()).then_some(HostAction::Freeze {
-        vm: case.id,
+    let is_due = context.snapshot.lease.left_ms <= FREEZE_EARLY_MS;
+    (executes && is_due && context.local.lease_activity.is_none()).then_some(HostAction::Freeze {
+        vm: context.id,
         attempt: machine.attempt,
     })
 }
 
-pub(super) fn thaw(placed: &Placed<'_>) -> Option<HostAction> {
+pub(super) fn thaw(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = placed.machine()?;
-    let is_due = machine.observed == Observed::Frozen
-        && placed.case.here.lease.left_ms > LEAST_LEASE_MS
-        && placed.case.local.holding.is_none()
+    let is_due = machine.observed == MachinePhase::Frozen
+        && placed.context.snapshot.lease.left_ms > MIN_LEASE_LEFT_MS
+        && placed.context.local.lease_activity.is_none()
         && !placed.record.value.is_deleted()
         // Its commit may be on its way. The migration is given up first.
-        && placed.case.vm.stored.migration.is_none();
+        && placed.context.vm.stored.migration.is_none();
     is_due.then(|| HostAction::Thaw {
-        vm: placed.case.id,
+        vm: placed.context.id,
         attempt: machine.attempt,
         incarnation: placed.placement.value.incarnation,
         epoch: placed.session().epoch,

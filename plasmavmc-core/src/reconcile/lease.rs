@@ -14,45 +14,45 @@
 //! while a transaction that stores the VM as leased may still be committed. Such a transaction compares the status that
 //! it was based on, so a later status must exist first.
 
-use super::case::Placed;
-use super::here::{Machine, Observed};
-use super::start::LEAST_LEASE_MS;
-use super::{HostAction, Why};
-use crate::failover::ha::Leasing;
+use super::context::PlacedVm;
+use super::input::{MachinePhase, ObservedMachine};
+use super::start::MIN_LEASE_MS;
+use super::{HostAction, WriteKind};
+use crate::failover::ha::LeaseDecision;
 
 /// Stores that the VM is leased, or no longer is.
-pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
-    let local = placed.case.local;
-    settled(placed).filter(|machine| machine.leased && !local.lease_unsure)?;
+pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let local = placed.context.local;
+    stable_machine(placed).filter(|machine| machine.leased && !local.lease_unconfirmed)?;
     let status = placed.status()?;
-    let leased = match (status.value.leased, &placed.case.vm.leasing) {
-        (false, Leasing::Leased) => true,
-        (true, Leasing::Never(_)) => false,
+    let leased = match (status.value.leased, &placed.context.vm.lease_decision) {
+        (false, LeaseDecision::Leased) => true,
+        (true, LeaseDecision::Ineligible(_)) => false,
         // The guard is about to stop enforcing the lease. A new status makes every pending transaction fail that would
         // store the VM as leased.
-        (false, _) if status.revision <= local.unsettled_status => false,
+        (false, _) if status.revision <= local.in_doubt_revision => false,
         _ => return None,
     };
-    let change = placed.put_status(placed.guarded(), status.value.with_leased(leased));
-    Some(placed.write(Why::Report, change))
+    let change = placed.put_status(placed.transaction(), status.value.with_leased(leased));
+    Some(placed.write(WriteKind::Report, change))
 }
 
 /// What the guard has to start or stop enforcing.
-pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
-    let machine = settled(placed)?;
-    let is_leased = placed.status()?.value.leased || placed.case.vm.leasing.is_leased();
-    let is_due = is_leased != machine.leased || placed.case.local.lease_unsure;
-    let may_be_held = placed.case.here.lease.left_ms > LEAST_LEASE_MS;
+pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let machine = stable_machine(placed)?;
+    let is_leased = placed.status()?.value.leased || placed.context.vm.lease_decision.is_leased();
+    let is_due = is_leased != machine.leased || placed.context.local.lease_unconfirmed;
+    let may_be_held = placed.context.snapshot.lease.left_ms > MIN_LEASE_MS;
     (is_due && (may_be_held || !is_leased)).then(|| HostAction::SetLease {
-        vm: placed.case.id,
+        vm: placed.context.id,
         attempt: machine.attempt,
         leased: is_leased.then_some(placed.placement.value.incarnation),
     })
 }
 
 /// The machine, if it runs and its lease is not being changed.
-fn settled<'a>(placed: &Placed<'a>) -> Option<&'a Machine> {
-    let machine = placed.living()?;
-    let runs = matches!(machine.observed, Observed::Running | Observed::Paused(_));
-    (runs && placed.case.local.holding.is_none()).then_some(machine)
+fn stable_machine<'a>(placed: &PlacedVm<'a>) -> Option<&'a ObservedMachine> {
+    let machine = placed.live_machine()?;
+    let runs = matches!(machine.observed, MachinePhase::Running | MachinePhase::Paused(_));
+    (runs && placed.context.local.lease_activity.is_none()).then_some(machine)
 }

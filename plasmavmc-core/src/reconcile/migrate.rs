@@ -15,57 +15,64 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use plasmavmc_types::{
-    Copies, Decision, Migration, ObservedState, Operation, OperationKind, OperationState, PauseCause, QemuRunState,
-    Receiver, VmSpec, VmStatus, VmStatusFields,
+    Decision, Migration, MigrationReceiver, ObservedState, Operation, OperationKind, OperationState, PauseCause,
+    QemuRunState, ReplicaRecord, VmSpec, VmStatus, VmStatusFields,
 };
 
-use super::case::{Case, Placed};
-use super::here::{Doing, Machine, Observed, Sending};
-use super::start::{LEAST_LEASE_MS, look_again};
-use super::{HereWrite, HostAction, Why, orders};
-use crate::migration::{delete, expect_sessions, give_up};
-use crate::replicas::migration::{after_migration, move_of};
+use super::context::{PlacedVm, VmContext};
+use super::input::{MachineActivity, MachinePhase, ObservedMachine, TransferState};
+use super::start::{MIN_LEASE_MS, retry_soon};
+use super::{HostAction, HostWrite, WriteKind, commands};
+use crate::migration::{abort, delete, expect_sessions};
+use crate::replicas::migration::{after_migration, replica_move};
 use crate::replicas::record::have_same_files;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::Stored;
 
 /// `Break`: this is the VM's next step, or it has none now. `Continue`: the other rules decide.
-type Step = ControlFlow<Option<HostAction>>;
+type MigrationStep = ControlFlow<Option<HostAction>>;
 
 /// A migration, as one of its hosts sees it.
 #[derive(Clone, Copy)]
-struct Migrating<'a> {
-    case: Case<'a>,
+struct MigrationContext<'a> {
+    context: VmContext<'a>,
     record: &'a Stored<Migration>,
     /// `None`: it has ended.
     operation: Option<&'a Stored<Operation>>,
 }
 
-pub(super) fn step(case: &Case<'_>) -> Step {
-    let stored = &case.vm.stored;
-    let migrating = |record| Migrating::of(*case, record);
-    if let Some(record) = stored.migration_to(case.here.host) {
-        return migrating(record).at_destination();
+pub(super) fn step(context: &VmContext<'_>) -> MigrationStep {
+    let stored = &context.vm.stored;
+    let migrating = |record| MigrationContext::new(*context, record);
+    if let Some(record) = stored.migration_to(context.snapshot.host) {
+        return migrating(record).destination_step();
     }
-    let Some(placed) = case.placed_here() else {
+    let Some(placed) = context.placed_here() else {
         return Continue(());
     };
-    match (&stored.migration, placed.living()) {
-        (Some(record), _) => migrating(record).at_source(&placed),
-        (None, Some(machine)) if stored.is_arriving() => arrive(&placed, machine),
+    match (&stored.migration, placed.live_machine()) {
+        (Some(record), _) => migrating(record).source_step(&placed),
+        (None, Some(machine)) if stored.is_arriving() => resume_on_destination(&placed, machine),
         (None, Some(machine))
-            if has_sent(machine) && matches!(machine.observed, Observed::Running | Observed::Paused(_)) =>
+            if is_in_switchover(machine)
+                && matches!(machine.observed, MachinePhase::Running | MachinePhase::Paused(_)) =>
         {
-            let (vm, attempt) = (case.id, machine.attempt);
-            Break(case.local.doing.is_none().then_some(HostAction::Stay { vm, attempt }))
+            let (vm, attempt) = (context.id, machine.attempt);
+            Break(
+                context
+                    .local
+                    .activity
+                    .is_none()
+                    .then_some(HostAction::ResumeOnSource { vm, attempt }),
+            )
         }
         _ => Continue(()),
     }
 }
 
 /// Whether QEMU has stopped the guest to send the last of its memory.
-fn has_sent(machine: &Machine) -> bool {
+fn is_in_switchover(machine: &ObservedMachine) -> bool {
     matches!(
         machine.qemu,
         Some(QemuRunState::FinishMigrate | QemuRunState::PostMigrate)
@@ -73,212 +80,232 @@ fn has_sent(machine: &Machine) -> bool {
 }
 
 /// Lets the guest go on at its new host. Nothing is reported and no order is taken before, except a forced stop.
-fn arrive(placed: &Placed<'_>, machine: &Machine) -> Step {
+fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> MigrationStep {
     if placed
         .operations()
-        .any(|operation| operation.value.is(OperationKind::is_forced))
+        .any(|operation| operation.value.has_action(OperationKind::is_forced))
     {
-        return Break(orders::write(placed));
+        return Break(commands::next_write(placed));
     }
     match machine.observed {
-        Observed::Prepared | Observed::Paused(PauseCause::Asked) if placed.case.local.doing.is_none() => {}
+        MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested)
+            if placed.context.local.activity.is_none() => {}
         // A report would lose the knowledge that it still has to go on.
-        Observed::Prepared | Observed::Paused(PauseCause::Asked) | Observed::Frozen => return Break(None),
+        MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested) | MachinePhase::Frozen => {
+            return Break(None);
+        }
         _ => return Continue(()),
     }
-    let (vm, attempt) = (placed.case.id, machine.attempt);
-    let lacks_lease = machine.leased && placed.case.here.lease.left_ms <= LEAST_LEASE_MS;
+    let (vm, attempt) = (placed.context.id, machine.attempt);
+    let lacks_lease = machine.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_MS;
     Break(Some(match lacks_lease {
-        true => look_again(placed),
-        false => HostAction::Arrive { vm, attempt },
+        true => retry_soon(placed),
+        false => HostAction::ResumeOnDestination { vm, attempt },
     }))
 }
 
 /// Adds the end of the operation to the first report of a guest that has arrived.
-pub(super) fn end_arrival(placed: &Placed<'_>, change: Transaction) -> Transaction {
-    let mut operations = placed.operations().filter(|_| placed.case.vm.stored.is_arriving());
+pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
+    let mut operations = placed.operations().filter(|_| placed.context.vm.stored.is_arriving());
     let Some(operation) = operations.find(|operation| operation.value.action() == Some(OperationKind::Migrate)) else {
         return change;
     };
-    let step = format!("running on {}", placed.case.here.host_name);
+    let step = format!("running on {}", placed.context.snapshot.host_name);
     change.replace_operation(
         operation,
-        operation.value.moved(OperationState::Done, step, placed.now_ms()),
+        operation.value.with_state(OperationState::Done, step, placed.now_ms()),
     )
 }
 
-impl<'a> Migrating<'a> {
-    fn of(case: Case<'a>, record: &'a Stored<Migration>) -> Self {
-        let mut operations = case.vm.operations.iter();
+impl<'a> MigrationContext<'a> {
+    fn new(context: VmContext<'a>, record: &'a Stored<Migration>) -> Self {
+        let mut operations = context.vm.operations.iter();
         let operation = operations.find(|operation| operation.value.id == record.value.operation);
         Self {
-            case,
+            context,
             record,
             operation,
         }
     }
 
-    fn write(&self, why: Why, change: Transaction) -> Step {
-        let vm = self.case.id;
-        Break(Some(HostAction::Write(Box::new(HereWrite { vm, why, change }))))
+    fn write(&self, kind: WriteKind, change: Transaction) -> MigrationStep {
+        let vm = self.context.id;
+        Break(Some(HostAction::Write(Box::new(HostWrite { vm, kind, change }))))
     }
 
-    fn give_up(&self, why: &str) -> Step {
-        let change = give_up(self.case.id, self.record, self.operation, why, self.case.here.now_ms);
-        self.write(Why::Migration, change)
+    fn abort(&self, why: &str) -> MigrationStep {
+        let change = abort(
+            self.context.id,
+            self.record,
+            self.operation,
+            why,
+            self.context.snapshot.now_ms,
+        );
+        self.write(WriteKind::Migration, change)
     }
 
     /// Whether the destination has all data of the disks, and the keeper at the source changes nothing any more.
     fn has_disks(&self) -> bool {
-        match &self.case.vm.stored.copies {
-            Some(copies) => copies.value.moving == Some(move_of(&self.record.value)),
+        match &self.context.vm.stored.replicas {
+            Some(replicas) => replicas.value.moving == Some(replica_move(&self.record.value)),
             None => !self.record.value.copies_disks,
         }
     }
 
-    fn at_destination(&self) -> Step {
-        let (Case { here, local, id, .. }, migration) = (self.case, &self.record.value);
+    fn destination_step(&self) -> MigrationStep {
+        let (
+            VmContext {
+                snapshot, local, id, ..
+            },
+            migration,
+        ) = (self.context, &self.record.value);
         let attempt = migration.to.attempt;
-        let failure = local.launch_failed.as_ref().filter(|it| it.attempt == attempt);
+        let failure = local.launch_failure.as_ref().filter(|it| it.attempt == attempt);
         if let Some(failure) = failure {
-            return self.give_up(&format!("on {}: {}", here.host_name, failure.text));
+            return self.abort(&format!("on {}: {}", snapshot.host_name, failure.text));
         }
-        let Some(machine) = self.case.machine().filter(|machine| machine.attempt == attempt) else {
+        let Some(machine) = self.context.machine().filter(|machine| machine.attempt == attempt) else {
             if migration.receiver.is_some() {
-                return self.give_up(&format!("QEMU on {} is no longer running", here.host_name));
+                return self.abort(&format!("QEMU on {} is no longer running", snapshot.host_name));
             }
-            if let Some(why) = &local.left_alone {
-                return self.give_up(&format!(
+            if let Some(why) = &local.adoption_failure {
+                return self.abort(&format!(
                     "a leftover process of the VM exists on {}: {why}",
-                    here.host_name
+                    snapshot.host_name
                 ));
             }
-            let is_free = self.case.machine().is_none() && local.doing.is_none();
-            if !is_free || !self.has_disks() || here.session.is_none() {
+            let is_free = self.context.machine().is_none() && local.activity.is_none();
+            if !is_free || !self.has_disks() || snapshot.session.is_none() {
                 return Continue(());
             }
             let leased = self
-                .case
+                .context
                 .vm
-                .leasing
+                .lease_decision
                 .is_leased()
                 .then_some(migration.to.placement.incarnation);
-            return Break(Some(HostAction::Receive {
+            return Break(Some(HostAction::ReceiveMigration {
                 vm: id,
                 attempt,
                 leased,
             }));
         };
-        if machine.observed == Observed::Frozen {
-            return self.give_up(&format!("host {} has lost contact with the cluster", here.host_name));
+        if machine.observed == MachinePhase::Frozen {
+            return self.abort(&format!(
+                "host {} has lost contact with the cluster",
+                snapshot.host_name
+            ));
         }
         let Some(process) = machine.process else {
-            let told = format!("QEMU on {} exited. {}", here.host_name, machine.last_words);
-            return self.give_up(told.trim());
+            let message = format!("QEMU on {} exited. {}", snapshot.host_name, machine.log_tail);
+            return self.abort(message.trim());
         };
-        let receiver = Receiver {
+        let receiver = MigrationReceiver {
             process,
             leased: machine.leased,
         };
         match migration.receiver {
-            None if local.receives == Some(attempt) => self.announce(receiver),
+            None if local.incoming_attempt == Some(attempt) => self.register_receiver(receiver),
             // The earlier process may not have checked and prepared it.
-            None => self.give_up(&format!("the server on {} was restarted", here.host_name)),
-            Some(known) if known == receiver => Break(None),
-            Some(_) => self.give_up(&format!("QEMU on {} was replaced", here.host_name)),
+            None => self.abort(&format!("the server on {} was restarted", snapshot.host_name)),
+            Some(stored) if stored == receiver => Break(None),
+            Some(_) => self.abort(&format!("QEMU on {} was replaced", snapshot.host_name)),
         }
     }
 
-    fn announce(&self, receiver: Receiver) -> Step {
+    fn register_receiver(&self, receiver: MigrationReceiver) -> MigrationStep {
         let next = Migration {
             receiver: Some(receiver),
             ..self.record.value.clone()
         };
         let change =
-            expect_sessions(Transaction::new(), &next).expect(Key::Migration(self.case.id), self.record.revision);
-        let change = change.put(Entry::Migration(self.case.id, next));
-        let step = format!("transferring memory to {}", self.case.here.host_name);
-        self.write(Why::Migration, self.with_step(change, step))
+            expect_sessions(Transaction::new(), &next).expect(Key::Migration(self.context.id), self.record.revision);
+        let change = change.put(Entry::Migration(self.context.id, next));
+        let step = format!("transferring memory to {}", self.context.snapshot.host_name);
+        self.write(WriteKind::Migration, self.with_step(change, step))
     }
 
     fn with_step(&self, change: Transaction, step: String) -> Transaction {
         let Some(operation) = self.operation else { return change };
         let next = operation
             .value
-            .moved(OperationState::Running, step, self.case.here.now_ms);
+            .with_state(OperationState::Running, step, self.context.snapshot.now_ms);
         change.replace_operation(operation, next)
     }
 
-    fn at_source(&self, placed: &Placed<'_>) -> Step {
-        let (local, migration) = (self.case.local, &self.record.value);
-        let is_source = |machine: &&Machine| machine.attempt == migration.from.attempt;
-        let (Some(machine), Some(operation)) = (placed.living().filter(is_source), self.operation) else {
-            return self.give_up("QEMU exited on the source host");
+    fn source_step(&self, placed: &PlacedVm<'_>) -> MigrationStep {
+        let (local, migration) = (self.context.local, &self.record.value);
+        let is_source = |machine: &&ObservedMachine| machine.attempt == migration.from.attempt;
+        let (Some(machine), Some(operation)) = (placed.live_machine().filter(is_source), self.operation) else {
+            return self.abort("QEMU exited on the source host");
         };
-        if let Some(why) = self.against(placed, machine) {
-            return self.give_up(why);
+        if let Some(why) = self.abort_reason(placed, machine) {
+            return self.abort(why);
         }
-        let sending = local.sending.as_ref().filter(|(of, _)| *of == migration.operation);
-        let (vm, attempt) = (self.case.id, machine.attempt);
+        let sending = local.transfer.as_ref().filter(|(of, _)| *of == migration.operation);
+        let (vm, attempt) = (self.context.id, machine.attempt);
         match (sending.map(|(_, sending)| sending), migration.receiver) {
-            (Some(Sending::Failed(why)), _) => self.give_up(why),
-            (Some(Sending::Sent), Some(receiver)) => match self.commit(placed, receiver) {
-                Some(change) => self.write(Why::HandOver, change),
-                None => self.give_up("the new VM status is invalid"),
+            (Some(TransferState::Failed(why)), _) => self.abort(why),
+            (Some(TransferState::Sent), Some(receiver)) => match self.commit(placed, receiver) {
+                Some(change) => self.write(WriteKind::CommitMigration, change),
+                None => self.abort("the new VM status is invalid"),
             },
-            (Some(Sending::UnderWay(step)), _) if *step != operation.value.step => {
+            (Some(TransferState::InProgress(step)), _) if *step != operation.value.step => {
                 // Not a step of its own: it would push the others out of the history.
                 let next = Operation {
                     step: step.clone(),
                     ..operation.value.clone()
                 };
-                self.write(Why::Migration, placed.guarded().replace_operation(operation, next))
+                self.write(
+                    WriteKind::Migration,
+                    placed.transaction().replace_operation(operation, next),
+                )
             }
-            _ if local.doing == Some(Doing::Send) => Break(None),
-            _ if has_sent(machine) => self.give_up("the server on the source host was restarted"),
-            (None, Some(_)) if local.doing.is_none() => Break(Some(HostAction::Send { vm, attempt })),
+            _ if local.activity == Some(MachineActivity::SendMigration) => Break(None),
+            _ if is_in_switchover(machine) => self.abort("the server on the source host was restarted"),
+            (None, Some(_)) if local.activity.is_none() => Break(Some(HostAction::SendMigration { vm, attempt })),
             _ => Continue(()),
         }
     }
 
     /// Why the source must not go on with it.
-    fn against(&self, placed: &Placed<'_>, machine: &Machine) -> Option<&'static str> {
-        let is_ordered = placed
+    fn abort_reason(&self, placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<&'static str> {
+        let has_command = placed
             .operations()
-            .any(|operation| operation.value.is(OperationKind::is_order));
-        if !placed.is_wanted_here() || is_ordered || self.case.vm.stored.current_migration().is_none() {
+            .any(|operation| operation.value.has_action(OperationKind::is_host_command));
+        if !placed.should_run_here() || has_command || self.context.vm.stored.current_migration().is_none() {
             return Some("the VM or its host is shutting down");
         }
         if self.record.value.receiver.is_some() && !self.has_disks() {
             return Some("a replica of its disks was lost");
         }
-        let wanted = placed.record.value.spec();
+        let desired = placed.record.value.spec();
         if machine
             .spec
             .as_deref()
-            .is_some_and(|runs| !self.was_checked(runs, wanted))
+            .is_some_and(|running| !self.is_spec_compatible(running, desired))
         {
             return Some("the VM has pending disk or TPM changes: try again, or restart it first");
         }
         match machine.observed {
-            Observed::Running => None,
-            Observed::Frozen => Some("the source host has lost contact with the cluster"),
-            Observed::Unreachable => Some("QEMU is not responding"),
+            MachinePhase::Running => None,
+            MachinePhase::Frozen => Some("the source host has lost contact with the cluster"),
+            MachinePhase::Unreachable => Some("QEMU is not responding"),
             _ => Some("the guest was paused or powered off"),
         }
     }
 
     /// The destination was chosen for the stored specification, but opens what the running QEMU has. A file that only
     /// this one names may be somebody else's there.
-    fn was_checked(&self, runs: &VmSpec, wanted: &VmSpec) -> bool {
-        let is_known = |location| wanted.locations().any(|known| known == location);
-        let can_be_copied = !self.record.value.copies_disks || have_same_files(runs, wanted);
-        !runs.tpm && can_be_copied && runs.locations().all(is_known)
+    fn is_spec_compatible(&self, running: &VmSpec, desired: &VmSpec) -> bool {
+        let is_known = |location| desired.locations().any(|stored| stored == location);
+        let can_be_copied = !self.record.value.copies_disks || have_same_files(running, desired);
+        !running.tpm && can_be_copied && running.locations().all(is_known)
     }
 
     /// Gives the VM to the destination. It does not compare the VM's record: the destination follows any change of it.
-    fn commit(&self, placed: &Placed<'_>, receiver: Receiver) -> Option<Transaction> {
-        let (id, to, now_ms) = (self.case.id, self.record.value.to, placed.now_ms());
+    fn commit(&self, placed: &PlacedVm<'_>, receiver: MigrationReceiver) -> Option<Transaction> {
+        let (id, to, now_ms) = (self.context.id, self.record.value.to, placed.now_ms());
         let status = VmStatus::new(VmStatusFields {
             incarnation: to.placement.incarnation,
             attempt: to.attempt,
@@ -290,41 +317,47 @@ impl<'a> Migrating<'a> {
             since_ms: now_ms,
             ..placed.status()?.value.clone().into()
         });
-        let copies = self.case.vm.stored.copies.as_ref();
+        let replicas = self.context.vm.stored.replicas.as_ref();
         let mut change = expect_sessions(delete(id, self.record), &self.record.value)
             .expect(Key::Placement(id), placed.placement.revision)
             .expect_seen(Key::Status(id), placed.status())
-            .expect_seen(Key::Copies(id), copies)
+            .expect_seen(Key::Replicas(id), replicas)
             .put(Entry::Placement(id, to.placement))
             .put(Entry::Status(id, status.ok()?));
-        if let Some(copies) = copies {
-            change = change.put(Entry::Copies(id, self.copies_after(placed, &copies.value)?));
+        if let Some(replicas) = replicas {
+            change = change.put(Entry::Replicas(
+                id,
+                self.replicas_after_commit(placed, &replicas.value)?,
+            ));
         }
         let decision = Decision {
             at_ms: now_ms,
             kind: "migrate".to_owned(),
             vm: Some(id),
             host: Some(to.placement.host),
-            text: format!("live-migrated from {}", self.case.here.host_name),
+            text: format!("live-migrated from {}", self.context.snapshot.host_name),
             evidence: vec![format!(
                 "operation {} transferred all memory",
                 self.record.value.operation
             )],
         };
-        Some(self.with_step(change, "switching over".to_owned()).because(decision))
+        Some(
+            self.with_step(change, "switching over".to_owned())
+                .with_decision(decision),
+        )
     }
 
-    fn copies_after(&self, placed: &Placed<'_>, copies: &Copies) -> Option<Copies> {
+    fn replicas_after_commit(&self, placed: &PlacedVm<'_>, replicas: &ReplicaRecord) -> Option<ReplicaRecord> {
         let to = self.record.value.to.placement.host;
-        let mut next = after_migration(copies.clone(), to, placed.now_ms());
-        (next.epoch, next.moving) = (copies.epoch.next()?, None);
+        let mut next = after_migration(replicas.clone(), to, placed.now_ms());
+        (next.epoch, next.moving) = (replicas.epoch.next()?, None);
         // Otherwise the destination would begin to bring it up to date.
         if let Some(own) = next
-            .copies
-            .get_mut(&self.case.here.host)
+            .replicas
+            .get_mut(&self.context.snapshot.host)
             .filter(|_| !placed.record.value.spec().is_replicated())
         {
-            (own.drop, own.full) = (true, true);
+            (own.is_surplus, own.needs_full_sync) = (true, true);
         }
         Some(next)
     }

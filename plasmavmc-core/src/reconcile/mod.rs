@@ -26,90 +26,92 @@
 //! leased VM execute without a lease.
 
 mod action;
-mod case;
+mod commands;
+mod context;
 mod devices;
+mod disk_space;
 mod disks;
-mod ends;
+mod exits;
 mod freeze;
-mod here;
+mod host_shutdown;
+mod input;
 mod kill;
 mod lease;
-mod leave;
 mod migrate;
-mod orders;
 mod report;
-mod room;
 mod start;
 
-pub use action::{Gate, HereWrite, HostAction, KillWhy, Order, Ordered, Why};
+pub use action::{AgentCheck, CommandRequest, HostAction, HostWrite, KillReason, LifecycleCommand, WriteKind};
 pub use freeze::FREEZE_EARLY_MS;
-pub use here::{
-    Doing, Here, HereVm, Holding, LaunchFailure, LaunchFailureKind, Local, Machine, Observed, Outcome, OwnLease,
-    OwnSession, Sending, Unchanged, UnstoredDeparture,
+pub use input::{
+    CommandOutcome, FailedDeviceChange, HostSnapshot, HostVm, LaunchFailure, LaunchFailureKind, LeaseActivity,
+    LocalVmState, MachineActivity, MachinePhase, ObservedMachine, OwnLease, OwnSession, TransferState,
+    UnstoredDeparture,
 };
 
 use std::ops::ControlFlow;
 
-use case::Case;
+use context::VmContext;
 
 /// The next step of every VM.
-pub fn reconcile(here: &Here) -> Vec<HostAction> {
-    here.vms
+pub fn reconcile(snapshot: &HostSnapshot) -> Vec<HostAction> {
+    snapshot
+        .vms
         .iter()
-        .filter_map(|(id, vm)| next_step(&Case::of(here, *id, vm)))
+        .filter_map(|(id, vm)| next_step(&VmContext::new(snapshot, *id, vm)))
         .collect()
 }
 
 /// The next step of one VM, in this order: a freeze, a kill, a thaw, a migration, writes to the store, actions on the machine.
-fn next_step(case: &Case<'_>) -> Option<HostAction> {
+fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
     // Even if the view is old, because the lease runs out anyway.
-    if let Some(freeze) = freeze::freeze(case) {
+    if let Some(freeze) = freeze::freeze(context) {
         return Some(freeze);
     }
-    if case.here.revision < case.local.seen_revision {
+    if context.snapshot.revision < context.local.seen_revision {
         return None;
     }
-    if let Some(kill) = kill::needed(case) {
-        return (case.local.doing != Some(Doing::Kill)).then_some(kill);
+    if let Some(kill) = kill::next_action(context) {
+        return (context.local.activity != Some(MachineActivity::Kill)).then_some(kill);
     }
-    if let Some(thaw) = case.placed_here().and_then(|placed| freeze::thaw(&placed)) {
+    if let Some(thaw) = context.placed_here().and_then(|placed| freeze::thaw(&placed)) {
         return Some(thaw);
     }
-    if case.local.is_writing {
+    if context.local.is_writing {
         return None;
     }
-    if let ControlFlow::Break(action) = migrate::step(case) {
+    if let ControlFlow::Break(action) = migrate::step(context) {
         return action;
     }
-    if let Some(claimed) = case.placed_here() {
-        let write = disks::write(&claimed)
-            .or_else(|| disks::tell(&claimed))
+    if let Some(claimed) = context.placed_here() {
+        let write = disks::next_write(&claimed)
+            .or_else(|| disks::report_delete_failure(&claimed))
             .or_else(|| report::write(&claimed))
-            .or_else(|| orders::write(&claimed))
+            .or_else(|| commands::next_write(&claimed))
             .or_else(|| start::write(&claimed))
-            .or_else(|| lease::write(&claimed));
+            .or_else(|| lease::next_write(&claimed));
         if write.is_some() {
             return write;
         }
     }
-    if case.local.doing.is_some() {
+    if context.local.activity.is_some() {
         return None;
     }
-    if let Some(clear) = case.clear() {
+    if let Some(clear) = context.clean_up() {
         return Some(clear);
     }
-    let placed = case.placed_here()?;
+    let placed = context.placed_here()?;
     // A guest with replicated disks executes only after their record says which copies get its writes.
-    let copies = case.vm.stored.copies.as_ref();
-    if placed.living().is_some() && copies.is_some_and(|copies| !copies.value.live) {
+    let replicas = context.vm.stored.replicas.as_ref();
+    if placed.live_machine().is_some() && replicas.is_some_and(|replicas| !replicas.value.live) {
         return None;
     }
     start::act(&placed)
-        .or_else(|| orders::act(&placed))
-        .or_else(|| leave::act(&placed))
-        .or_else(|| room::act(&placed))
-        .or_else(|| devices::act(&placed))
-        .or_else(|| lease::act(&placed))
+        .or_else(|| commands::next_action(&placed))
+        .or_else(|| host_shutdown::next_action(&placed))
+        .or_else(|| disk_space::act(&placed))
+        .or_else(|| devices::next_action(&placed))
+        .or_else(|| lease::next_action(&placed))
         .or_else(|| disks::remove(&placed))
 }
 

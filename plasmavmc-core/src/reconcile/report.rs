@@ -1,107 +1,110 @@
 //! Writes the observed state of a VM to its status.
 
 use plasmavmc_types::{
-    AgentHealth, Copy, CopyState, Exit, HaPolicy, ObservedState, Operation, OperationKind, OperationState, PauseCause,
-    VmStatus,
+    AgentHealth, HaPolicy, ObservedState, Operation, OperationKind, OperationState, PauseCause, QemuExit, Replica,
+    ReplicaState, VmStatus,
 };
 
-use super::case::{Placed, end_is_written};
-use super::here::{Doing, LaunchFailureKind, Machine, Observed};
-use super::orders::GOES_DOWN_MS;
-use super::start::look_again;
-use super::{HostAction, Why, devices, ends, migrate, room};
-use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
+use super::commands::GUEST_SHUTDOWN_GRACE_MS;
+use super::context::{PlacedVm, is_exit_recorded};
+use super::input::{LaunchFailureKind, MachineActivity, MachinePhase, ObservedMachine};
+use super::start::retry_soon;
+use super::{HostAction, WriteKind, devices, disk_space, exits, migrate};
+use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
 
 /// How long a guest without an answering agent may take to go down after the order was given up, such as one that
 /// installs updates.
-const HANGS_MS: u64 = 30 * 60_000;
+const SLOW_SHUTDOWN_GRACE_MS: u64 = 30 * 60_000;
 /// How soon a guest goes on after a replica has left the record, at the latest.
-const REPLICA_LEAVES_MS: u64 = 2000;
+const REPLICA_DETACH_GRACE_MS: u64 = 2000;
 
 /// What is to be written about the VM itself, if anything.
-pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
+pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
     if let Some(machine) = placed.machine() {
         return match machine.observed {
-            Observed::Gone(_) if end_is_written(status) => None,
-            Observed::Gone(how) => ends::ended(placed, how, &machine.last_words),
-            _ if waits_for_replica(placed, machine) => Some(look_again(placed)),
-            _ => living(placed, status, machine),
+            MachinePhase::Exited(_) if is_exit_recorded(status) => None,
+            MachinePhase::Exited(how) => exits::record_exit(placed, how, &machine.log_tail),
+            _ if waits_for_replica(placed, machine) => Some(retry_soon(placed)),
+            _ => report_live(placed, status, machine),
         };
     }
     // The machine of another attempt is cleared first.
-    let is_occupied =
-        placed.case.machine().is_some() || matches!(placed.case.local.doing, Some(Doing::Launch | Doing::MakeDisks));
+    let is_occupied = placed.context.machine().is_some()
+        || matches!(
+            placed.context.local.activity,
+            Some(MachineActivity::Launch | MachineActivity::CreateDisks)
+        );
     if is_occupied {
         return None;
     }
-    if let Some(why) = &placed.case.local.left_alone {
-        return left_alone(placed, status, why);
+    if let Some(why) = &placed.context.local.adoption_failure {
+        return report_unadopted(placed, status, why);
     }
-    let failure = placed.case.local.launch_failed.as_ref();
-    if let Some(failure) = failure.filter(|failure| failure.attempt == status.attempt && !end_is_written(status)) {
+    let failure = placed.context.local.launch_failure.as_ref();
+    if let Some(failure) = failure.filter(|failure| failure.attempt == status.attempt && !is_exit_recorded(status)) {
         return match failure.kind {
-            LaunchFailureKind::Refused => ends::refused(placed, &failure.text),
-            LaunchFailureKind::Waits => ends::waits(placed, conditions::WAITING, &failure.text),
-            LaunchFailureKind::NoDisks => ends::waits(placed, conditions::NO_DISKS, &failure.text),
-            LaunchFailureKind::Broke => ends::crashed(placed, "QEMU failed to start", &failure.text, None),
+            LaunchFailureKind::Refused => exits::record_refusal(placed, &failure.text),
+            LaunchFailureKind::ResourceBusy => exits::record_waiting(placed, conditions::WAITING, &failure.text),
+            LaunchFailureKind::NoDisks => exits::record_waiting(placed, conditions::NO_DISKS, &failure.text),
+            LaunchFailureKind::Transient => exits::record_crash(placed, "QEMU failed to start", &failure.text, None),
         };
     }
     match &status.state {
         ObservedState::Stopped => None,
         ObservedState::Starting if status.process.is_none() => {
-            (!placed.may_start_here()).then(|| ends::stopped(placed, None))?
+            (!placed.may_start_here()).then(|| exits::record_stop(placed, None))?
         }
         ObservedState::Failed { .. } if status.process.is_none() => {
-            (!placed.is_wanted_on()).then(|| ends::stopped(placed, None))?
+            (!placed.should_run()).then(|| exits::record_stop(placed, None))?
         }
         // The status names a process, and there is none.
-        _ => ends::ended(placed, Exit::Unseen, ""),
+        _ => exits::record_exit(placed, QemuExit::Unseen, ""),
     }
 }
 
 /// Whether a write has failed because a replica leaves. The guest goes on in a moment, and no disk needs a repair. If it
 /// is the own disk that has failed, the VM moves to the replica, unless its policy forbids that.
-fn waits_for_replica(placed: &Placed<'_>, machine: &Machine) -> bool {
-    let has_failed = machine.observed == Observed::Paused(PauseCause::IoError) || !machine.conditions.is_empty();
+fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+    let has_failed = machine.observed == MachinePhase::Paused(PauseCause::IoError) || !machine.conditions.is_empty();
     let may_move = placed.record.value.spec().ha != HaPolicy::Off;
-    let leaves = |copy: &Copy| match copy.state {
-        CopyState::In => may_move,
-        _ => placed.now_ms().abs_diff(copy.left_at_ms) < REPLICA_LEAVES_MS,
+    let leaves = |copy: &Replica| match copy.state {
+        ReplicaState::InSync => may_move,
+        _ => placed.now_ms().abs_diff(copy.left_at_ms) < REPLICA_DETACH_GRACE_MS,
     };
     let mut copies = placed
-        .case
+        .context
         .vm
         .stored
-        .copies
+        .replicas
         .iter()
-        .flat_map(|copies| &copies.value.copies);
-    has_failed && copies.any(|(host, copy)| *host != placed.case.here.host && leaves(copy))
+        .flat_map(|copies| &copies.value.replicas);
+    has_failed && copies.any(|(host, copy)| *host != placed.context.snapshot.host && leaves(copy))
 }
 
 /// Reports the state of a machine whose process exists, if it differs from the stored status.
-fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<HostAction> {
+fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<HostAction> {
     let state = match machine.observed {
         // Its guest will execute soon.
-        Observed::Prepared | Observed::Gone(_) => return None,
-        Observed::Running | Observed::Rebooting => ObservedState::Running,
-        Observed::Paused(cause) => ObservedState::Paused { cause },
-        Observed::Frozen => ObservedState::Frozen,
-        Observed::Stopping | Observed::PoweredOff | Observed::Ending => ObservedState::Stopping,
-        Observed::Unreachable => status.state.clone(),
+        MachinePhase::Prepared | MachinePhase::Exited(_) => return None,
+        MachinePhase::Running | MachinePhase::Rebooting => ObservedState::Running,
+        MachinePhase::Paused(cause) => ObservedState::Paused { cause },
+        MachinePhase::Frozen => ObservedState::Frozen,
+        MachinePhase::Stopping | MachinePhase::PoweredOff | MachinePhase::Terminating => ObservedState::Stopping,
+        MachinePhase::Unreachable => status.state.clone(),
     };
-    let keeps_marks = placed.new_start().is_some() || may_go_down(placed, machine);
-    let waits = room::waits(placed, status, machine);
-    let counts_later = devices::waits(placed, machine);
-    let not_removed = devices::not_removed(placed, machine);
+    let keeps_marks = placed.active_restart().is_some() || may_still_power_off(placed, machine);
+    let waits = disk_space::condition_text(placed, status, machine);
+    let pending_restart = devices::pending_changes_message(placed, machine);
+    let not_removed = devices::unplug_failure_message(placed, machine);
     let is_settled = devices::is_settled(placed, machine);
     // The specification may ask for something else by now.
-    let wanted = placed.record.value.spec().ready_when.as_ref();
-    let ready = machine.ready.as_ref().filter(|(asked, _)| Some(asked) == wanted);
+    let desired = placed.record.value.spec().ready_when.as_ref();
+    let ready = machine.ready.as_ref().filter(|(probed, _)| Some(probed) == desired);
     let ready_since = ready.map(|(_, since_ms)| *since_ms);
-    let next = placed.edited(|fields| {
+    let next = placed.edit_status(|fields| {
         fields.state = state;
         if is_settled {
             fields.generation = placed.generation().get();
@@ -117,21 +120,21 @@ fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<H
         }
         fields
             .conditions
-            .retain(|condition| keeps_marks && conditions::is_of_order(condition));
+            .retain(|condition| keeps_marks && conditions::is_operation_marker(condition));
         fields.conditions.extend(machine.conditions.iter().cloned());
         if let Some(text) = waits {
-            conditions::set(&mut fields.conditions, conditions::NO_ROOM, text);
+            conditions::set(&mut fields.conditions, conditions::NO_SPACE, text);
         }
-        if let Some(text) = counts_later {
-            conditions::set(&mut fields.conditions, conditions::NEXT_START, text);
+        if let Some(text) = pending_restart {
+            conditions::set(&mut fields.conditions, conditions::RESTART_REQUIRED, text);
         }
         if let Some(text) = not_removed {
             conditions::set(&mut fields.conditions, conditions::NOT_REMOVED, text);
         }
-        if machine.observed == Observed::Unreachable {
+        if machine.observed == MachinePhase::Unreachable {
             conditions::set(
                 &mut fields.conditions,
-                conditions::MONITOR_SILENT,
+                conditions::MONITOR_UNRESPONSIVE,
                 "QEMU is running but not responding",
             );
         }
@@ -140,52 +143,57 @@ fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<H
         return None;
     }
     let is_up = matches!(next.state, ObservedState::Running | ObservedState::Paused { .. });
-    let mut change = placed.guarded();
+    let mut change = placed.transaction();
     if is_up {
         let step = match next.state {
             ObservedState::Paused { .. } => "paused",
             _ => "running",
         };
-        change = end_starts(placed, change, OperationState::Done, step);
-        change = migrate::end_arrival(placed, change);
+        change = finish_start_operations(placed, change, OperationState::Done, step);
+        change = migrate::finish_operation(placed, change);
     }
     let change = placed.put_status(change, next);
-    Some(placed.write(Why::Report, change))
+    Some(placed.write(WriteKind::Report, change))
 }
 
 /// Whether the guest may still power off because of a restart or reboot that was given up. The agent of such a guest may
 /// answer for a while. Later, an answer shows that the guest stays up, and if it powers off then, somebody wants it off.
-fn may_go_down(placed: &Placed<'_>, machine: &Machine) -> bool {
-    let patience_ms = match machine.agent {
-        AgentHealth::Responding => GOES_DOWN_MS,
-        _ => HANGS_MS,
+fn may_still_power_off(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+    let grace_ms = match machine.agent {
+        AgentHealth::Responding => GUEST_SHUTDOWN_GRACE_MS,
+        _ => SLOW_SHUTDOWN_GRACE_MS,
     };
-    let given_up = placed.case.vm.given_up_at_ms;
-    given_up.is_some_and(|at_ms| placed.now_ms() < at_ms.saturating_add(patience_ms))
+    let given_up = placed.context.vm.restart_failed_at_ms;
+    given_up.is_some_and(|at_ms| placed.now_ms() < at_ms.saturating_add(grace_ms))
 }
 
 /// A process runs that the server could not take over. Nothing is started beside it, and the status says why.
-fn left_alone(placed: &Placed<'_>, status: &VmStatus, why: &str) -> Option<HostAction> {
+fn report_unadopted(placed: &PlacedVm<'_>, status: &VmStatus, why: &str) -> Option<HostAction> {
     let text = format!("a process of the VM is running on this host and could not be adopted: {why}");
-    let next = placed.edited(|fields| conditions::set(&mut fields.conditions, conditions::LEFT_ALONE, text))?;
+    let next = placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::NOT_ADOPTED, text))?;
     if next == *status {
         return None;
     }
-    let change = placed.put_status(placed.guarded(), next);
-    Some(placed.write(Why::Report, change))
+    let change = placed.put_status(placed.transaction(), next);
+    Some(placed.write(WriteKind::Report, change))
 }
 
 /// Ends the operations that wait for the VM to start.
-pub(super) fn end_starts(placed: &Placed<'_>, change: Transaction, state: OperationState, step: &str) -> Transaction {
+pub(super) fn finish_start_operations(
+    placed: &PlacedVm<'_>,
+    change: Transaction,
+    state: OperationState,
+    step: &str,
+) -> Transaction {
     let starts = |operation: &&Stored<Operation>| {
         matches!(
             operation.value.action(),
             Some(OperationKind::Create | OperationKind::Start)
         )
     };
-    let starts = placed.operations().filter(starts).take(OPERATIONS_AT_ONCE);
+    let starts = placed.operations().filter(starts).take(MAX_OPERATIONS_PER_TXN);
     starts.fold(change, |change, operation| {
-        let ended = operation.value.moved(state.clone(), step, placed.now_ms());
+        let ended = operation.value.with_state(state.clone(), step, placed.now_ms());
         change.replace_operation(operation, ended)
     })
 }

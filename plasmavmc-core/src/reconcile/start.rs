@@ -6,81 +6,85 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{AgentHealth, AttemptId, Exit, GuestFacts, ObservedState, VmStatus, VmStatusFields};
+use plasmavmc_types::{AgentHealth, AttemptId, ObservedState, QemuExit, ReportedGuestInfo, VmStatus, VmStatusFields};
 
-use super::case::{Placed, fit};
-use super::here::Observed;
-use super::{HostAction, Why, disks, ends, room};
-use crate::failover::ha::Leasing;
+use super::context::{PlacedVm, truncate_status};
+use super::input::MachinePhase;
+use super::{HostAction, WriteKind, disk_space, disks, exits};
+use crate::failover::ha::LeaseDecision;
 use crate::stored::Key;
 use crate::vms::conditions;
 
 /// How soon to check again for something that depends on others. Their changes wake this host, but sometimes only time
 /// has to pass.
-const LOOK_AGAIN_MS: u64 = 1000;
+const RECHECK_INTERVAL_MS: u64 = 1000;
 /// With less of the lease left, no leased VM is started: the next heartbeat renews the lease soon, or the host freezes.
-pub(super) const LEAST_LEASE_MS: u64 = 1000;
+pub(super) const MIN_LEASE_MS: u64 = 1000;
 /// How soon to check for a renewed lease, which comes with a heartbeat.
-const LEASE_COMES_MS: u64 = 250;
+const LEASE_POLL_INTERVAL_MS: u64 = 250;
 
 /// Claims a VM, or reports that nothing runs of a VM that is wanted off.
-pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
-    let local = placed.case.local;
+pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let local = placed.context.local;
     // An earlier claim may not be visible yet, and a machine that is gone is cleared first.
-    let is_occupied = local.doing.is_some() || placed.case.machine().is_some() || local.left_alone.is_some();
+    let is_occupied =
+        local.activity.is_some() || placed.context.machine().is_some() || local.adoption_failure.is_some();
     if is_occupied {
         return None;
     }
     let status = placed.status().map(|status| &status.value);
-    if !placed.is_wanted_on() {
+    if !placed.should_run() {
         return match status {
             None => claim(
                 placed,
-                Life {
+                InitialStatus {
                     state: ObservedState::Stopped,
-                    ..Life::default()
+                    ..InitialStatus::default()
                 },
             ),
             Some(_) => None,
         };
     }
-    if !placed.is_wanted_here() {
+    if !placed.should_run_here() {
         return None;
     }
     let Some(status) = status else {
-        return placed_start(placed, Life::default());
+        return claim_when_ready(placed, InitialStatus::default());
     };
-    let after_crash = Life {
+    let after_crash = InitialStatus {
         crashes_at_ms: status.crashes_at_ms.clone(),
         last_exit: status.last_exit,
-        ..Life::default()
+        ..InitialStatus::default()
     };
-    let fresh = Life {
+    let fresh = InitialStatus {
         last_exit: status.last_exit,
-        ..Life::default()
+        ..InitialStatus::default()
     };
-    let lack = room::lacks(placed);
+    let shortage = disk_space::shortage(placed);
     match &status.state {
-        ObservedState::Starting => match ends::may_start_at(placed, status) {
+        ObservedState::Starting => match exits::next_start_ms(placed, status) {
             Some(at_ms) if at_ms > placed.now_ms() => Some(retry(placed, at_ms)),
             // The status says already what the VM waits for. Nothing more is written until that changes.
-            Some(_) if (local.is_storage_silent || lack.is_some()) && conditions::has(status, conditions::WAITING) => {
-                Some(retry(placed, placed.now_ms() + LOOK_AGAIN_MS))
+            Some(_)
+                if (local.is_storage_unresponsive || shortage.is_some())
+                    && conditions::has(status, conditions::WAITING) =>
+            {
+                Some(retry(placed, placed.now_ms() + RECHECK_INTERVAL_MS))
             }
-            Some(_) => after_pause(placed, status, after_crash),
+            Some(_) => claim_after_backoff(placed, status, after_crash),
             // If this process made the claim, the VM will be launched. If an earlier process did, the VM was never
             // launched.
-            None if local.claimed == Some(status.attempt) => {
-                ends::waits(placed, conditions::WAITING, &room::told(lack?))
+            None if local.claimed_attempt == Some(status.attempt) => {
+                exits::record_waiting(placed, conditions::WAITING, &disk_space::waiting_message(shortage?))
             }
             None => claim(placed, after_crash),
         },
-        ObservedState::Stopped if placed.case.here.takes_starts || placed.new_start().is_some() => {
-            placed_start(placed, fresh)
+        ObservedState::Stopped if placed.context.snapshot.allows_starts || placed.active_restart().is_some() => {
+            claim_when_ready(placed, fresh)
         }
         ObservedState::Failed { .. } if status.generation < placed.generation().get() => {
-            if placed.case.here.takes_starts {
-                placed_start(placed, fresh)
+            if placed.context.snapshot.allows_starts {
+                claim_when_ready(placed, fresh)
             } else {
                 None
             }
@@ -90,32 +94,32 @@ pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
 }
 
 /// The next action for the machine of a claim.
-pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
+pub(super) fn act(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
-    let lacks_lease = status.leased && placed.case.here.lease.left_ms <= LEAST_LEASE_MS;
-    if let Some(machine) = placed.living() {
+    let lacks_lease = status.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_MS;
+    if let Some(machine) = placed.live_machine() {
         let cont = HostAction::Cont {
-            vm: placed.case.id,
+            vm: placed.context.id,
             attempt: machine.attempt,
         };
-        let is_due = machine.observed == Observed::Prepared && placed.is_wanted_here();
-        return is_due.then(|| if lacks_lease { look_again(placed) } else { cont });
+        let is_due = machine.observed == MachinePhase::Prepared && placed.should_run_here();
+        return is_due.then(|| if lacks_lease { retry_soon(placed) } else { cont });
     }
-    let local = placed.case.local;
+    let local = placed.context.local;
     let is_ready = status.state == ObservedState::Starting
         && status.process.is_none()
-        && local.claimed == Some(status.attempt)
-        && placed.case.machine().is_none()
-        && local.left_alone.is_none()
-        && local.doing.is_none()
-        && placed.is_wanted_here()
+        && local.claimed_attempt == Some(status.attempt)
+        && placed.context.machine().is_none()
+        && local.adoption_failure.is_none()
+        && local.activity.is_none()
+        && placed.should_run_here()
         && !conditions::has(status, conditions::CRASHED)
-        && !conditions::waits(status);
-    let (vm, incarnation) = (placed.case.id, placed.placement.value.incarnation);
+        && !conditions::is_waiting(status);
+    let (vm, incarnation) = (placed.context.id, placed.placement.value.incarnation);
     let (attempt, generation, leased) = (status.attempt, placed.generation(), status.leased);
-    is_ready.then(|| match (lacks_lease, disks::are_made(placed, status)) {
-        (true, _) => look_again(placed),
-        (false, false) => HostAction::MakeDisks {
+    is_ready.then(|| match (lacks_lease, disks::are_created(placed, status)) {
+        (true, _) => retry_soon(placed),
+        (false, false) => HostAction::CreateDisks {
             vm,
             incarnation,
             attempt,
@@ -133,31 +137,31 @@ pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
 }
 
 /// If this host saw the crash, the VM's dependencies were met. If the host itself had failed, they may no longer be.
-fn after_pause(placed: &Placed<'_>, status: &VmStatus, life: Life) -> Option<HostAction> {
-    if status.last_exit == Some(Exit::Unseen) {
-        placed_start(placed, life)
+fn claim_after_backoff(placed: &PlacedVm<'_>, status: &VmStatus, initial: InitialStatus) -> Option<HostAction> {
+    if status.last_exit == Some(QemuExit::Unseen) {
+        claim_when_ready(placed, initial)
     } else {
-        claim(placed, life)
+        claim(placed, initial)
     }
 }
 
 /// Claims the VM once its dependencies are met.
-fn placed_start(placed: &Placed<'_>, life: Life) -> Option<HostAction> {
-    if placed.case.vm.waits_for.is_some() {
-        return Some(retry(placed, placed.now_ms() + LOOK_AGAIN_MS));
+fn claim_when_ready(placed: &PlacedVm<'_>, initial: InitialStatus) -> Option<HostAction> {
+    if placed.context.vm.waits_for.is_some() {
+        return Some(retry(placed, placed.now_ms() + RECHECK_INTERVAL_MS));
     }
-    claim(placed, life)
+    claim(placed, initial)
 }
 
 /// What a new attempt keeps from earlier ones.
 #[derive(Debug, Clone)]
-struct Life {
+struct InitialStatus {
     state: ObservedState,
     crashes_at_ms: Vec<u64>,
-    last_exit: Option<Exit>,
+    last_exit: Option<QemuExit>,
 }
 
-impl Default for Life {
+impl Default for InitialStatus {
     fn default() -> Self {
         Self {
             state: ObservedState::Starting,
@@ -167,59 +171,59 @@ impl Default for Life {
     }
 }
 
-fn claim(placed: &Placed<'_>, life: Life) -> Option<HostAction> {
-    let attempt: AttemptId = placed.case.local.new_attempt;
+fn claim(placed: &PlacedVm<'_>, initial: InitialStatus) -> Option<HostAction> {
+    let attempt: AttemptId = placed.context.local.new_attempt;
     let mut fields = VmStatusFields {
         incarnation: placed.placement.value.incarnation,
         leased: is_leased(placed),
         attempt,
-        state: life.state,
+        state: initial.state,
         process: None,
         qemu: None,
         agent: AgentHealth::NotAsked,
-        last_exit: life.last_exit,
+        last_exit: initial.last_exit,
         conditions: Vec::new(),
-        crashes_at_ms: life.crashes_at_ms,
+        crashes_at_ms: initial.crashes_at_ms,
         generation: placed.generation().get(),
         since_ms: placed.now_ms(),
         // Includes those that another host has created.
         volumes: placed
-            .case
+            .context
             .vm
             .stored
             .status
             .as_ref()
             .map_or_else(BTreeSet::new, |status| status.value.volumes.clone()),
-        guest: GuestFacts::default(),
+        guest: ReportedGuestInfo::default(),
         ready_since_ms: None,
         memory_mb: Some(placed.record.value.spec().memory_mb),
     };
-    fit(&mut fields);
+    truncate_status(&mut fields);
     let status = VmStatus::new(fields).ok()?;
     let change = placed
-        .guarded()
-        .expect(Key::VmRecord(placed.case.id), placed.record.revision);
-    Some(placed.write(Why::Claim(attempt), placed.put_status(change, status)))
+        .transaction()
+        .expect(Key::VmRecord(placed.context.id), placed.record.revision);
+    Some(placed.write(WriteKind::Claim(attempt), placed.put_status(change, status)))
 }
 
 /// A VM that is started again after a crash stays leased as it would if it had kept running. If its host has lost a
 /// shared pool, only this shows that another host has its disks.
-fn is_leased(placed: &Placed<'_>) -> bool {
-    let goes_on = |status: &VmStatus| status.leased && status.state == ObservedState::Starting;
-    match placed.case.vm.leasing {
-        Leasing::Leased => true,
-        Leasing::Not(_) => placed.status().is_some_and(|status| goes_on(&status.value)),
-        Leasing::Never(_) => false,
+fn is_leased(placed: &PlacedVm<'_>) -> bool {
+    let is_restarting = |status: &VmStatus| status.leased && status.state == ObservedState::Starting;
+    match placed.context.vm.lease_decision {
+        LeaseDecision::Leased => true,
+        LeaseDecision::Deferred(_) => placed.status().is_some_and(|status| is_restarting(&status.value)),
+        LeaseDecision::Ineligible(_) => false,
     }
 }
 
-pub(super) fn look_again(placed: &Placed<'_>) -> HostAction {
-    retry(placed, placed.now_ms() + LEASE_COMES_MS)
+pub(super) fn retry_soon(placed: &PlacedVm<'_>) -> HostAction {
+    retry(placed, placed.now_ms() + LEASE_POLL_INTERVAL_MS)
 }
 
-fn retry(placed: &Placed<'_>, at_ms: u64) -> HostAction {
+fn retry(placed: &PlacedVm<'_>, at_ms: u64) -> HostAction {
     HostAction::Retry {
-        vm: placed.case.id,
+        vm: placed.context.id,
         at_ms,
     }
 }

@@ -4,22 +4,22 @@
 //! into the record of the copies. From then on it lets the guest go on only after it has taken the move out again, and
 //! the commit of the migration compares this record.
 
-use plasmavmc_types::{Copies, CopiesMove, CopyState, HostId, Migration};
+use plasmavmc_types::{HostId, Migration, ReplicaMigration, ReplicaRecord, ReplicaState};
 
-use super::{Known, leader, left};
+use super::{ReplicaSet, leader, mark_out_of_sync};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 
 /// The move that the record of the copies has to name for this migration.
-pub(crate) fn move_of(migration: &Migration) -> CopiesMove {
-    CopiesMove {
+pub(crate) fn replica_move(migration: &Migration) -> ReplicaMigration {
+    ReplicaMigration {
         to: migration.to.placement.host,
         attempt: migration.to.attempt,
     }
 }
 
-impl<'a> Known<'a> {
+impl<'a> ReplicaSet<'a> {
     fn migration(&self) -> Option<&'a Stored<Migration>> {
         self.view.vms.get(&self.vm)?.current_migration()
     }
@@ -32,17 +32,17 @@ impl<'a> Known<'a> {
     /// Lets the migration go on, if its destination has everything. For an owner that has nothing else to do.
     pub fn ready_to_migrate(&self) -> Option<Transaction> {
         let migration = self.migration().filter(|it| it.value.receiver.is_none())?;
-        let CopiesMove { to, attempt } = move_of(&migration.value);
-        Some(leader::move_to(self, to, attempt)?.expect(Key::Migration(self.vm), migration.revision))
+        let ReplicaMigration { to, attempt } = replica_move(&migration.value);
+        Some(leader::begin_move(self, to, attempt)?.expect(Key::Migration(self.vm), migration.revision))
     }
 
     /// Whether the migration that this move belongs to is still in progress.
-    pub(super) fn is_migrating(&self, moving: CopiesMove) -> bool {
-        self.migration().is_some_and(|it| move_of(&it.value) == moving)
+    pub(super) fn is_migrating(&self, moving: ReplicaMigration) -> bool {
+        self.migration().is_some_and(|it| replica_move(&it.value) == moving)
     }
 
     /// Whether the memory may be on its way, or has just arrived. The owner leaves its QEMU alone meanwhile.
-    pub fn is_switching(&self) -> bool {
+    pub fn is_switching_over(&self) -> bool {
         let is_arriving = self.view.vms.get(&self.vm).is_some_and(VmView::is_arriving);
         is_arriving || self.migration().is_some_and(|it| it.value.receiver.is_some())
     }
@@ -50,13 +50,13 @@ impl<'a> Known<'a> {
 
 /// The record after a live migration to this host. The other copies are equal at that moment, but the new QEMU writes
 /// only to its own.
-pub(crate) fn after_migration(mut copies: Copies, to: HostId, now_ms: u64) -> Copies {
-    for (_, copy) in copies.copies.iter_mut().filter(|(host, _)| **host != to) {
-        if copy.state == CopyState::In {
-            *copy = left(copy, false, now_ms);
+pub(crate) fn after_migration(mut replicas: ReplicaRecord, to: HostId, now_ms: u64) -> ReplicaRecord {
+    for (_, replica) in replicas.replicas.iter_mut().filter(|(host, _)| **host != to) {
+        if replica.state == ReplicaState::InSync {
+            *replica = mark_out_of_sync(replica, false, now_ms);
         } else {
-            copy.full = true;
+            replica.needs_full_sync = true;
         }
     }
-    copies
+    replicas
 }

@@ -2,7 +2,7 @@
 //!
 //! A VM has copies of its disks on plain disks of several hosts. QEMU runs on one of them, the *owner*, and answers the
 //! guest only when all copies *in* the set have a write. One record ([`Copies`]) names the set. Three functions decide
-//! everything, each from the record and what its caller sees: [`owner::step`], [`replica::step`], [`leader::step`].
+//! everything, each from the record and what its caller sees: [`primary::step`], [`replica::step`], [`leader::step`].
 //!
 //! ```text
 //!            owner: commit, then copy             owner: all written and flushed, then commit
@@ -18,26 +18,27 @@
 //! has it; write to a file from two hosts.
 
 use plasmavmc_types::{
-    BootId, Copies, CopiesEpoch, Copy, CopyState, HostId, Placement, PowerWanted, Session, VmId, VmRecord, VmSpec,
+    BootId, DesiredPower, HostId, Placement, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, Session, VmId,
+    VmRecord, VmSpec,
 };
 use std::collections::BTreeSet;
 
-use crate::stored::{Entry, Key, TheCluster};
+use crate::stored::{Entry, Key, SingletonId};
 use crate::transaction::Transaction;
-use crate::view::{ClusterView, Heard, Stored};
+use crate::view::{ClusterView, HeartbeatAges, Stored};
 
 pub mod accept;
 pub mod leader;
 pub(crate) mod migration;
-pub mod owner;
+pub mod primary;
 pub mod record;
 pub mod replica;
-mod told;
+mod summary;
 
-pub use told::told;
+pub use summary::describe;
 
 /// How many copies it takes to survive the loss of a host.
-pub const COPIES: usize = 2;
+pub const MIN_REPLICAS: usize = 2;
 
 /// A copy whose host has rebooted has everything that was flushed. It may start the VM, as after a power cut, if no better
 /// one can come back, or none has in this time.
@@ -45,42 +46,42 @@ pub const COLD_START_AFTER_MS: u64 = 180_000;
 
 /// What the store says about the disks of one VM.
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
+pub struct ReplicaSet<'a> {
     pub view: &'a ClusterView,
     pub vm: VmId,
-    pub copies: &'a Stored<Copies>,
+    pub replicas: &'a Stored<ReplicaRecord>,
     pub placement: &'a Stored<Placement>,
     record: Option<&'a VmRecord>,
 }
 
-impl<'a> Known<'a> {
+impl<'a> ReplicaSet<'a> {
     /// `None`: the disks of this VM are not replicated.
     pub fn of(view: &'a ClusterView, vm: VmId) -> Option<Self> {
-        let known = view.vms.get(&vm)?;
+        let vm_view = view.vms.get(&vm)?;
         Some(Self {
             view,
             vm,
-            copies: known.copies.as_ref()?,
-            placement: known.placement.as_ref()?,
-            record: known.record.as_ref().map(|record| &record.value),
+            replicas: vm_view.replicas.as_ref()?,
+            placement: vm_view.placement.as_ref()?,
+            record: vm_view.record.as_ref().map(|record| &record.value),
         })
     }
 
     /// The host whose QEMU reads its own copy and writes to all.
-    pub fn owner(&self) -> HostId {
+    pub fn primary(&self) -> HostId {
         self.placement.value.host
     }
 
     pub fn is_on(&self) -> bool {
-        self.record.is_some_and(|record| record.power() == PowerWanted::On)
+        self.record.is_some_and(|record| record.power() == DesiredPower::On)
     }
 
     pub fn is_deleted(&self) -> bool {
         self.record.is_none_or(VmRecord::is_deleted)
     }
 
-    fn gives_up_disks(&self) -> bool {
-        self.record.is_some_and(VmRecord::gives_up_disks)
+    fn deletes_disks(&self) -> bool {
+        self.record.is_some_and(VmRecord::deletes_disks)
     }
 
     pub fn spec(&self) -> Option<&'a VmSpec> {
@@ -88,12 +89,12 @@ impl<'a> Known<'a> {
     }
 
     /// How many copies the VM is to have.
-    fn wanted(&self) -> usize {
-        self.spec().map_or(COPIES, |spec| spec.copies as usize)
+    fn desired_count(&self) -> usize {
+        self.spec().map_or(MIN_REPLICAS, |spec| spec.replicas as usize)
     }
 
-    pub fn copy(&self, host: HostId) -> Option<&'a Copy> {
-        self.copies.value.copies.get(&host)
+    pub fn replica(&self, host: HostId) -> Option<&'a Replica> {
+        self.replicas.value.replicas.get(&host)
     }
 
     fn session(&self, host: HostId) -> Option<&'a Session> {
@@ -101,110 +102,115 @@ impl<'a> Known<'a> {
         Some(&session.value)
     }
 
-    pub fn is_open(&self, host: HostId) -> bool {
+    pub fn has_open_session(&self, host: HostId) -> bool {
         self.session(host).is_some_and(Session::is_open)
     }
 
     /// The boot that the last session of a host belongs to.
-    pub fn boot(&self, host: HostId) -> Option<BootId> {
+    pub fn boot_id(&self, host: HostId) -> Option<BootId> {
         self.session(host).map(|session| session.boot_id)
     }
 
     /// The other hosts whose copies are in the set.
-    pub fn in_set_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Copy)> {
-        let copies = self.copies.value.copies.iter();
-        let copies = copies.filter(move |(at, copy)| **at != host && copy.state == CopyState::In);
-        copies.map(|(at, copy)| (*at, copy))
+    pub fn in_set_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Replica)> {
+        let replicas = self.replicas.value.replicas.iter();
+        let replicas = replicas.filter(move |(at, replica)| **at != host && replica.state == ReplicaState::InSync);
+        replicas.map(|(at, replica)| (*at, replica))
     }
 
     /// Whether the copy of a host has everything, and can be used now.
-    pub fn is_there(&self, host: HostId) -> bool {
-        let is_in = |copy: &Copy| copy.state == CopyState::In && copy.boot == self.boot(host);
-        self.is_open(host) && self.copy(host).is_some_and(is_in)
+    pub fn is_in_sync(&self, host: HostId) -> bool {
+        let is_in = |replica: &Replica| replica.state == ReplicaState::InSync && replica.boot == self.boot_id(host);
+        self.has_open_session(host) && self.replica(host).is_some_and(is_in)
     }
 
     /// The hosts whose copies are there, except one.
-    fn there_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
+    fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
         self.in_set_except(host)
             .map(|(at, _)| at)
-            .filter(|at| self.is_there(*at))
+            .filter(|at| self.is_in_sync(*at))
     }
 
     /// Whether another host than this one has everything, or is about to.
     pub fn has_standby(&self, host: HostId) -> bool {
-        self.copies.value.copies.iter().any(|(at, copy)| {
-            let is_joining = copy.state == CopyState::Copying && copy.boot.is_some() && self.is_open(*at);
-            *at != host && (copy.state == CopyState::In || is_joining && !copy.drop)
+        self.replicas.value.replicas.iter().any(|(at, replica)| {
+            let is_joining =
+                replica.state == ReplicaState::Syncing && replica.boot.is_some() && self.has_open_session(*at);
+            *at != host && (replica.state == ReplicaState::InSync || is_joining && !replica.is_surplus)
         })
     }
 
     /// The hosts that have sent a heartbeat since the record was written, and still do.
-    pub fn hosts_alive_since_change(&self, heard: &Heard) -> BTreeSet<HostId> {
+    pub fn hosts_alive_since_change(&self, heartbeat_ages: &HeartbeatAges) -> BTreeSet<HostId> {
         let hosts = self.view.hosts.iter().filter(|(id, host)| {
             let is_newer = host
                 .heartbeat
                 .as_ref()
-                .is_some_and(|last| last.revision > self.copies.revision);
-            is_newer && !heard.is_doubtful(**id, &self.view.timings())
+                .is_some_and(|last| last.revision > self.replicas.revision);
+            is_newer && !heartbeat_ages.is_suspect(**id, &self.view.timings())
         });
         hosts.map(|(id, _)| *id).collect()
     }
 
     /// For how long all hosts of the set that are away have been silent.
-    pub fn nobody_there_ms(&self, heard: &Heard) -> u64 {
-        let copies = self.copies.value.copies.iter();
-        let away = copies.filter(|(host, copy)| copy.state == CopyState::In && !self.is_open(**host));
-        away.map(|(host, _)| heard.silent_ms(*host)).min().unwrap_or_default()
+    pub fn unavailable_ms(&self, heartbeat_ages: &HeartbeatAges) -> u64 {
+        let replicas = self.replicas.value.replicas.iter();
+        let offline =
+            replicas.filter(|(host, replica)| replica.state == ReplicaState::InSync && !self.has_open_session(**host));
+        offline
+            .map(|(host, _)| heartbeat_ages.silent_ms(*host))
+            .min()
+            .unwrap_or_default()
     }
 
     /// Whether a copy that is `in`, but whose host has rebooted, is the best one that can be had.
-    fn is_cold(&self, nobody_there_ms: u64) -> bool {
+    fn may_cold_start(&self, unavailable_ms: u64) -> bool {
         let in_set = || {
-            self.copies
+            self.replicas
                 .value
-                .copies
+                .replicas
                 .iter()
-                .filter(|(_, copy)| copy.state == CopyState::In)
+                .filter(|(_, replica)| replica.state == ReplicaState::InSync)
         };
         // A host that is in contact again after a reboot has lost its cache. One that is away may still have it.
-        let are_all_back = in_set().all(|(host, _)| self.is_open(*host));
-        let is_any_there = in_set().any(|(host, _)| self.is_there(*host));
-        !is_any_there && (are_all_back || nobody_there_ms >= COLD_START_AFTER_MS)
+        let are_all_back = in_set().all(|(host, _)| self.has_open_session(*host));
+        let is_any_in_sync = in_set().any(|(host, _)| self.is_in_sync(*host));
+        !is_any_in_sync && (are_all_back || unavailable_ms >= COLD_START_AFTER_MS)
     }
 
     /// How often the cluster was recovered from the loss of its majority.
-    fn generation(&self) -> u32 {
-        let config = self.view.config.get(&TheCluster);
+    fn recovery_generation(&self) -> u32 {
+        let config = self.view.config.get(&SingletonId);
         config.map_or(0, |config| config.value.recovery.generation)
     }
 
     /// The record with the next epoch, to be changed and committed. `None`: there are no more numbers.
-    fn next(&self) -> Option<Copies> {
-        Some(Copies {
+    fn next_record(&self) -> Option<ReplicaRecord> {
+        Some(ReplicaRecord {
             epoch: self.next_epoch()?,
-            ..self.copies.value.clone()
+            ..self.replicas.value.clone()
         })
     }
 
-    fn next_epoch(&self) -> Option<CopiesEpoch> {
-        self.copies.value.epoch.next_in(self.generation())
+    fn next_epoch(&self) -> Option<ReplicaEpoch> {
+        self.replicas.value.epoch.next_in(self.recovery_generation())
     }
 
     /// Writes the record, unless it or the placement has changed since it was read. The record of a deleted VM goes with
     /// its last copy.
-    fn commit(&self, next: Copies) -> Transaction {
+    fn commit(&self, next: ReplicaRecord) -> Transaction {
         self.commit_with(Transaction::new(), next)
     }
 
-    fn commit_with(&self, write: Transaction, next: Copies) -> Transaction {
-        let key = Key::Copies(self.vm);
+    fn commit_with(&self, write: Transaction, next: ReplicaRecord) -> Transaction {
+        let key = Key::Replicas(self.vm);
         let write = write
-            .expect(key.clone(), self.copies.revision)
+            .expect(key.clone(), self.replicas.revision)
             .expect(Key::Placement(self.vm), self.placement.revision);
-        if next.copies.is_empty() && self.is_deleted() {
+        if next.replicas.is_empty() && self.is_deleted() {
             write.delete(key)
         } else {
-            write.put(Entry::Copies(self.vm, next))
+            write.put(Entry::Replicas(self.vm, next))
         }
     }
 
@@ -218,19 +224,19 @@ impl<'a> Known<'a> {
     }
 
     /// Makes a host the owner, with a new incarnation: whatever QEMU was started before has lost the VM.
-    fn give_to(&self, host: HostId, write: Transaction) -> Option<Transaction> {
-        let next = self.placement.value.next_in(self.generation(), host)?;
+    fn set_primary(&self, host: HostId, write: Transaction) -> Option<Transaction> {
+        let next = self.placement.value.next_in(self.recovery_generation(), host)?;
         Some(write.put(Entry::Placement(self.vm, next)))
     }
 }
 
 /// The copy as it is when it leaves the set.
-fn left(copy: &Copy, full: bool, now_ms: u64) -> Copy {
-    Copy {
-        state: CopyState::Out,
-        full,
+fn mark_out_of_sync(replica: &Replica, needs_full_sync: bool, now_ms: u64) -> Replica {
+    Replica {
+        state: ReplicaState::OutOfSync,
+        needs_full_sync,
         left_at_ms: now_ms,
-        ..*copy
+        ..*replica
     }
 }
 

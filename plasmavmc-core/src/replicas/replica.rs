@@ -1,6 +1,6 @@
 //! What a host does with its files of a VM: which exports are open, and which files are made, put aside or deleted.
 //!
-//! Every host with a copy calls this first, the owner too. The owner calls [`super::owner::step`] only when nothing is
+//! Every host with a copy calls this first, the owner too. The owner calls [`super::primary::step`] only when nothing is
 //! left to do here.
 //!
 //! Must never: open an export while an older one of the same files is open; touch the files of a disk that was restored
@@ -8,199 +8,212 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, HostId};
+use plasmavmc_types::{BootId, HostId, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState};
 
-use super::Known;
+use super::ReplicaSet;
 use crate::transaction::Transaction;
 
 /// Whether the disk of a pool is the one that the store knows: see [`plasmavmc_types::PoolStamps`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PoolDisk {
-    Known,
+pub enum PoolDiskState {
+    Unchanged,
     Replaced,
 }
 
-impl PoolDisk {
+impl PoolDiskState {
     pub fn of(counter_on_disk: u64, counter_in_store: u64) -> Self {
         if counter_on_disk < counter_in_store {
             Self::Replaced
         } else {
-            Self::Known
+            Self::Unchanged
         }
     }
 }
 
 /// Whether the record says something about the content of this copy that a restored disk would not have.
-pub fn is_trusted(copy: &Copy) -> bool {
-    !(copy.state == CopyState::Copying && copy.full)
+pub fn is_trusted(replica: &Replica) -> bool {
+    !(replica.state == ReplicaState::Syncing && replica.needs_full_sync)
 }
 
 /// What a host sees.
 #[derive(Debug, Clone, Copy)]
-pub struct Facts<'a> {
-    pub known: &'a Known<'a>,
-    pub me: HostId,
+pub struct ReplicaInput<'a> {
+    pub set: &'a ReplicaSet<'a>,
+    pub host: HostId,
     pub boot: BootId,
-    pub disk: PoolDisk,
+    pub disk: PoolDiskState,
     pub has_qemu: bool,
     /// The numbers of the exports that are open.
-    pub exports: &'a BTreeSet<CopiesEpoch>,
+    pub exports: &'a BTreeSet<ReplicaEpoch>,
     /// The id of the copy whose files are in place.
-    pub files: Option<CopiesEpoch>,
+    pub files: Option<ReplicaEpoch>,
     /// The hosts from which heartbeats have arrived since this host last read the record from the store.
-    pub heard: &'a BTreeSet<HostId>,
+    pub live_hosts: &'a BTreeSet<HostId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum ReplicaAction {
     Commit(Box<Transaction>),
     /// A QEMU has the files open: one that the VM loop is about to kill, or the destination of a migration.
     WaitForQemu,
     /// End the export with this number, and wait until nothing writes to the files any more.
-    KillExport(CopiesEpoch),
+    KillExport(ReplicaEpoch),
     /// Rename the files that are in place, so that nothing overwrites them.
-    PutAside,
+    Quarantine,
     /// Create the files of this copy.
-    Create(CopiesEpoch),
+    Create(ReplicaEpoch),
     Delete,
     /// Open the export with this number. Its name also has the id of the copy and the boot.
-    Export(CopiesEpoch),
+    Export(ReplicaEpoch),
 }
 
 /// The next action of a host with its files; `None`: all is as it should be.
-pub fn step(facts: &Facts<'_>) -> Option<Action> {
-    let known = facts.known;
-    let mine = known.copy(facts.me);
-    if facts.disk == PoolDisk::Replaced {
-        return match (mine, facts.files) {
-            (Some(_), _) => remove(facts),
-            (None, files) => files.map(|_| Action::PutAside),
+pub fn step(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
+    let set = input.set;
+    let local = set.replica(input.host);
+    if input.disk == PoolDiskState::Replaced {
+        return match (local, input.files) {
+            (Some(_), _) => remove(input),
+            (None, files) => files.map(|_| ReplicaAction::Quarantine),
         };
     }
-    if let Some(mine) = mine
-        && was_clean_before_reboot(facts, mine)
+    if let Some(local) = local
+        && was_clean_before_reboot(input, local)
     {
-        return enter_with_this_boot(facts, mine);
+        return rejoin_after_reboot(input, local);
     }
-    let is_owner = known.owner() == facts.me && !known.is_deleted();
-    if !is_owner && facts.has_qemu {
-        return Some(Action::WaitForQemu);
+    let is_primary = set.primary() == input.host && !set.is_deleted();
+    if !is_primary && input.has_qemu {
+        return Some(ReplicaAction::WaitForQemu);
     }
-    let wanted = mine.filter(|mine| !is_owner && is_exported(facts, mine));
-    let wanted = wanted.map(|mine| mine.export);
-    if let Some(stale) = facts.exports.iter().find(|number| Some(**number) != wanted) {
-        return Some(Action::KillExport(*stale));
+    let desired = local.filter(|local| !is_primary && is_exported(input, local));
+    let desired = desired.map(|local| local.export);
+    if let Some(stale) = input.exports.iter().find(|number| Some(**number) != desired) {
+        return Some(ReplicaAction::KillExport(*stale));
     }
-    if is_owner {
+    if is_primary {
         return None;
     }
-    let mine = mine?;
-    if known.is_deleted() || mine.drop {
-        return delete(facts, mine);
+    let local = local?;
+    if set.is_deleted() || local.is_surplus {
+        return delete(input, local);
     }
-    match mine.state {
-        CopyState::Spared if facts.files == Some(mine.id) => Some(Action::PutAside),
-        CopyState::Spared => remove(facts),
-        _ => wanted.and_then(|number| serve(facts, mine, number)),
+    match local.state {
+        ReplicaState::Diverged if input.files == Some(local.id) => Some(ReplicaAction::Quarantine),
+        ReplicaState::Diverged => remove(input),
+        _ => desired.and_then(|number| open_export(input, local, number)),
     }
 }
 
-fn is_exported(facts: &Facts<'_>, mine: &Copy) -> bool {
-    let is_reached = matches!(mine.state, CopyState::In | CopyState::Copying) && mine.boot == Some(facts.boot);
-    is_reached && !mine.drop && !facts.known.is_deleted()
+fn is_exported(input: &ReplicaInput<'_>, local: &Replica) -> bool {
+    let is_reached =
+        matches!(local.state, ReplicaState::InSync | ReplicaState::Syncing) && local.boot == Some(input.boot);
+    is_reached && !local.is_surplus && !input.set.is_deleted()
 }
 
 /// After a clean end everything was flushed, so a reboot has lost nothing.
-fn was_clean_before_reboot(facts: &Facts<'_>, mine: &Copy) -> bool {
-    let copies = &facts.known.copies.value;
-    let is_clean = copies.clean && !copies.live && !facts.known.is_deleted();
-    is_clean && mine.state == CopyState::In && mine.boot != Some(facts.boot)
+fn was_clean_before_reboot(input: &ReplicaInput<'_>, local: &Replica) -> bool {
+    let replicas = &input.set.replicas.value;
+    let is_clean = replicas.clean && !replicas.live && !input.set.is_deleted();
+    is_clean && local.state == ReplicaState::InSync && local.boot != Some(input.boot)
 }
 
-fn enter_with_this_boot(facts: &Facts<'_>, mine: &Copy) -> Option<Action> {
-    let mut next = facts.known.next()?;
-    let copy = Copy {
-        boot: Some(facts.boot),
+fn rejoin_after_reboot(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
+    let mut next = input.set.next_record()?;
+    let replica = Replica {
+        boot: Some(input.boot),
         export: next.epoch,
-        ..*mine
+        ..*local
     };
-    next.copies.insert(facts.me, copy);
-    Some(commit(facts, next))
+    next.replicas.insert(input.host, replica);
+    Some(commit(input, next))
 }
 
-fn commit(facts: &Facts<'_>, next: Copies) -> Action {
-    let write = facts.known.commit(next);
-    Action::Commit(Box::new(facts.known.expect_sessions(write, [facts.me])))
+fn commit(input: &ReplicaInput<'_>, next: ReplicaRecord) -> ReplicaAction {
+    let write = input.set.commit(next);
+    ReplicaAction::Commit(Box::new(input.set.expect_sessions(write, [input.host])))
 }
 
 /// Takes the copy of this host out of the record.
-fn remove(facts: &Facts<'_>) -> Option<Action> {
-    let mut next = facts.known.next()?;
-    next.copies.remove(&facts.me);
-    Some(commit(facts, next))
+fn remove(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
+    let mut next = input.set.next_record()?;
+    next.replicas.remove(&input.host);
+    Some(commit(input, next))
 }
 
 /// Deletes a copy that is not needed: files first, so that the record names them as long as they exist. A surplus copy
 /// may have become the last one since it was given up, so its host looks again.
-fn delete(facts: &Facts<'_>, mine: &Copy) -> Option<Action> {
-    let known = facts.known;
-    if known.is_deleted() {
-        return match mine.state {
-            _ if facts.files != Some(mine.id) => remove(facts),
-            _ if known.gives_up_disks() => Some(Action::Delete),
-            CopyState::In => keep_as_only_copy(facts),
-            CopyState::Out if known.in_set_except(facts.me).any(|(host, _)| known.is_open(host)) => None,
+fn delete(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
+    let set = input.set;
+    if set.is_deleted() {
+        return match local.state {
+            _ if input.files != Some(local.id) => remove(input),
+            _ if set.deletes_disks() => Some(ReplicaAction::Delete),
+            ReplicaState::InSync => keep_as_only_replica(input),
+            ReplicaState::OutOfSync
+                if set
+                    .in_set_except(input.host)
+                    .any(|(host, _)| set.has_open_session(host)) =>
+            {
+                None
+            }
             // No other VM may take these over. But an older copy may be the last one that exists.
-            CopyState::Out | CopyState::Spared => Some(Action::PutAside),
-            CopyState::Copying => Some(Action::Delete),
+            ReplicaState::OutOfSync | ReplicaState::Diverged => Some(ReplicaAction::Quarantine),
+            ReplicaState::Syncing => Some(ReplicaAction::Delete),
         };
     }
-    let others = known.there_except(facts.me).filter(|host| facts.heard.contains(host));
-    if others.count() < known.wanted() {
+    let others = set
+        .in_sync_except(input.host)
+        .filter(|host| input.live_hosts.contains(host));
+    if others.count() < set.desired_count() {
         None
-    } else if facts.files == Some(mine.id) {
-        Some(Action::Delete)
+    } else if input.files == Some(local.id) {
+        Some(ReplicaAction::Delete)
     } else {
-        remove(facts)
+        remove(input)
     }
 }
 
 /// Of a VM that is deleted without its disks, the best copy stays, and the placement says where. The commit declares the
 /// others unusable, so that their hosts delete them.
-fn keep_as_only_copy(facts: &Facts<'_>) -> Option<Action> {
-    let known = facts.known;
-    let rank = |host| (known.is_there(host), known.is_open(host), host == known.owner());
-    if known
-        .in_set_except(facts.me)
-        .any(|(host, _)| rank(host) > rank(facts.me))
+fn keep_as_only_replica(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
+    let set = input.set;
+    let rank = |host| (set.is_in_sync(host), set.has_open_session(host), host == set.primary());
+    if set
+        .in_set_except(input.host)
+        .any(|(host, _)| rank(host) > rank(input.host))
     {
         return None;
     }
-    let mut next = known.next()?;
-    next.copies.remove(&facts.me);
-    for copy in next.copies.values_mut().filter(|copy| copy.state != CopyState::Spared) {
-        (copy.state, copy.full) = (CopyState::Copying, true);
+    let mut next = set.next_record()?;
+    next.replicas.remove(&input.host);
+    for replica in next
+        .replicas
+        .values_mut()
+        .filter(|replica| replica.state != ReplicaState::Diverged)
+    {
+        (replica.state, replica.needs_full_sync) = (ReplicaState::Syncing, true);
     }
-    let write = known.expect_sessions(known.commit(next), [facts.me]);
-    let write = match known.owner() == facts.me {
+    let write = set.expect_sessions(set.commit(next), [input.host]);
+    let write = match set.primary() == input.host {
         true => write,
-        false => known.give_to(facts.me, write)?,
+        false => set.set_primary(input.host, write)?,
     };
-    Some(Action::Commit(Box::new(write)))
+    Some(ReplicaAction::Commit(Box::new(write)))
 }
 
 /// Opens the export of the copy.
-fn serve(facts: &Facts<'_>, mine: &Copy, number: CopiesEpoch) -> Option<Action> {
-    if facts.exports.contains(&number) {
+fn open_export(input: &ReplicaInput<'_>, local: &Replica, number: ReplicaEpoch) -> Option<ReplicaAction> {
+    if input.exports.contains(&number) {
         return None;
     }
-    match (facts.files == Some(mine.id), mine.state) {
-        (true, _) => Some(Action::Export(number)),
+    match (input.files == Some(local.id), local.state) {
+        (true, _) => Some(ReplicaAction::Export(number)),
         // The files will come back, or the pool is not mounted.
-        (false, CopyState::In) => None,
+        (false, ReplicaState::InSync) => None,
         // The owner would copy only what the old files lacked.
-        (false, _) if !mine.full => remove(facts),
-        (false, _) if facts.files.is_some() => Some(Action::PutAside),
-        (false, _) => Some(Action::Create(mine.id)),
+        (false, _) if !local.needs_full_sync => remove(input),
+        (false, _) if input.files.is_some() => Some(ReplicaAction::Quarantine),
+        (false, _) => Some(ReplicaAction::Create(local.id)),
     }
 }

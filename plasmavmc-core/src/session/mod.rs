@@ -20,23 +20,23 @@
 mod opening;
 
 use plasmavmc_types::{
-    BootId, Capacity, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostFacts, HostId, InstanceNonce, Invalid,
-    Session, SessionState, Timings, Usage,
+    BootId, Capacity, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo, InstanceNonce, Session,
+    SessionState, Timings, Usage, ValidationError,
 };
 
-use crate::failover::liveness::{early_ms, heartbeats_without_guard};
+use crate::failover::liveness::{freeze_margin_ms, heartbeats_without_guard};
 use crate::reconcile::{FREEZE_EARLY_MS, OwnSession};
 use crate::stored::{Entry, Key};
-use crate::terms::{Granted, Terms};
+use crate::terms::{GrantedDeadlines, LeaseTerms};
 use crate::transaction::Transaction;
-use opening::{Opening, Quiet};
+use opening::{HeartbeatSilence, OpenDecision};
 
-pub use opening::{Found, may_run_on};
+pub use opening::{StoredSessionState, may_have_running_vms};
 
 /// Time between two attempts to open a session that this instance may not open yet.
-const TRY_AGAIN_MS: u64 = 1000;
+const RETRY_INTERVAL_MS: u64 = 1000;
 /// Timeout of the transaction that opens a session.
-const OPEN_WITHIN_MS: u64 = 10_000;
+const OPEN_TIMEOUT_MS: u64 = 10_000;
 
 /// Until when leased VMs may execute on a host, by a clock that continues while the host sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,14 +53,14 @@ impl Lease {
 
 /// What a host may do, as far as it knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Rights {
+pub struct HostRights {
     /// The open session of this instance. Every write of the host compares its revision.
     pub session: Option<OwnSession>,
     /// The lease of the session that is open, or was open last.
     pub lease: Option<Lease>,
 }
 
-impl Rights {
+impl HostRights {
     /// How long leased VMs may execute, as far as this process knows. The lease of an earlier session proves nothing
     /// about the open one. While a new process does not know a lease yet, it neither freezes VMs for lack of one nor
     /// thaws any: the guard still enforces the deadline of the earlier process.
@@ -75,32 +75,35 @@ impl Rights {
 
 /// What a step depends on besides the responses of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Now {
+pub struct SessionInput {
     /// By a clock that continues while the host sleeps.
-    pub ms: u64,
+    pub now_ms: u64,
     /// The timings of the cluster, as far as this host knows.
     pub timings: Timings,
     /// Whether the guard can be counted on to act in time.
-    pub is_punctual: bool,
+    pub is_guard_timely: bool,
     /// For how long there has been no guard.
     pub guard_gone_ms: Option<u64>,
 }
 
 /// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum SessionStep {
     /// Wait until then, or until a guard appears, then call [`HostSession::next`].
-    Wait { until_ms: u64, obstacle: Option<Obstacle> },
+    Wait {
+        until_ms: u64,
+        blocker: Option<SessionBlocker>,
+    },
     /// Read what is stored about this host, including everything that was acknowledged. Then call
-    /// [`HostSession::found`].
-    Look,
-    /// Send it once, then call [`HostSession::counted`] or [`HostSession::raced`].
+    /// [`HostSession::on_read`].
+    Read,
+    /// Send it once, then call [`HostSession::on_committed`] or [`HostSession::on_conflict`].
     Send(NextHeartbeat),
 }
 
 /// Why a session cannot be opened yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum SessionBlocker {
     /// Another instance holds this session, or held it last and may still run VMs.
     Occupied(Session),
     /// An earlier boot of this machine holds it, and it is not certain yet that no other machine sends heartbeats in
@@ -114,9 +117,9 @@ pub struct NextHeartbeat {
     pub host: HostId,
     pub session: Session,
     pub sequence: HeartbeatSequence,
-    pub terms: Terms,
+    pub terms: LeaseTerms,
     /// The timeout, after which its response is useless.
-    pub within_ms: u64,
+    pub timeout_ms: u64,
     /// The revision of the stored session.
     session_revision: u64,
     /// The revision of the stored heartbeat, if this one opens the session.
@@ -124,12 +127,17 @@ pub struct NextHeartbeat {
 }
 
 impl NextHeartbeat {
-    pub fn opens(&self) -> bool {
+    pub fn opens_session(&self) -> bool {
         self.opens_after.is_some()
     }
 
     /// The transaction, with what the host reports about itself.
-    pub fn transaction(&self, capacity: Capacity, usage: Usage, facts: HostFacts) -> Result<Transaction, Invalid> {
+    pub fn transaction(
+        &self,
+        capacity: Capacity,
+        usage: Usage,
+        facts: HostInfo,
+    ) -> Result<Transaction, ValidationError> {
         let heartbeat = Heartbeat::new(HeartbeatFields {
             epoch: self.session.epoch,
             instance: self.session.instance,
@@ -154,7 +162,7 @@ impl NextHeartbeat {
 
 /// A heartbeat whose response is pending.
 #[derive(Debug, Clone, Copy)]
-struct Sent {
+struct PendingHeartbeat {
     heartbeat: NextHeartbeat,
     at_ms: u64,
     timings: Timings,
@@ -166,20 +174,20 @@ pub struct HostSession {
     host: HostId,
     instance: InstanceNonce,
     boot_id: BootId,
-    rights: Rights,
+    rights: HostRights,
     /// The last heartbeat of the open session.
     sequence: HeartbeatSequence,
     /// What its heartbeats have granted.
-    granted: Granted,
+    granted: GrantedDeadlines,
     /// The heartbeat interval under which the last heartbeat counted. A longer interval applies only once a heartbeat
     /// has counted under it. Until then the host has the shorter lease, which must not run out between two heartbeats,
     /// or because one is lost.
-    pace_ms: Option<u64>,
+    interval_ms: Option<u64>,
     /// No step begins before this time.
     due_ms: u64,
-    looked_ms: u64,
-    quiet: Option<Quiet>,
-    sent: Option<Sent>,
+    last_read_ms: u64,
+    silence: Option<HeartbeatSilence>,
+    pending: Option<PendingHeartbeat>,
 }
 
 impl HostSession {
@@ -188,25 +196,25 @@ impl HostSession {
             host,
             instance,
             boot_id,
-            rights: Rights::default(),
+            rights: HostRights::default(),
             sequence: HeartbeatSequence(0),
-            granted: Granted::default(),
-            pace_ms: None,
+            granted: GrantedDeadlines::default(),
+            interval_ms: None,
             due_ms: 0,
-            looked_ms: 0,
-            quiet: None,
-            sent: None,
+            last_read_ms: 0,
+            silence: None,
+            pending: None,
         }
     }
 
-    pub fn rights(&self) -> Rights {
+    pub fn rights(&self) -> HostRights {
         self.rights
     }
 
     /// Returns the next step, when it is due or when the result of the last step is unknown.
-    pub fn next(&mut self, now: &Now) -> Step {
-        self.sent = None;
-        if now.ms < self.due_ms {
+    pub fn next(&mut self, now: &SessionInput) -> SessionStep {
+        self.pending = None;
+        if now.now_ms < self.due_ms {
             return wait(self.due_ms);
         }
         // Without a guard, no VM could be started in a session, or be frozen.
@@ -215,18 +223,18 @@ impl HostSession {
             !is_open || !heartbeats_without_guard(gone_ms, &now.timings)
         });
         if lacks_guard {
-            return wait(now.ms + TRY_AGAIN_MS);
+            return wait(now.now_ms + RETRY_INTERVAL_MS);
         }
         if let Some(own) = self.rights.session {
             return self.heartbeat(own, now);
         }
-        self.due_ms = now.ms + TRY_AGAIN_MS;
-        self.look(now)
+        self.due_ms = now.now_ms + RETRY_INTERVAL_MS;
+        self.start_read(now)
     }
 
     /// Handles what is stored about this host.
-    pub fn found(&mut self, found: &Found, now: &Now) -> Step {
-        let stored = found.session.as_ref();
+    pub fn on_read(&mut self, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
+        let stored = state.session.as_ref();
         if self
             .rights
             .session
@@ -236,118 +244,126 @@ impl HostSession {
             return self.next(now);
         }
         self.rights.session = None;
-        match opening::judge(found, self.instance, self.boot_id) {
-            Opening::GoOn(own) => {
+        match opening::decide(state, self.instance, self.boot_id) {
+            OpenDecision::Resume(own) => {
                 // The guard may still enforce the deadline of an earlier process.
-                let granted = found.told.map(|told| Granted::inherited(told, now.ms));
-                self.begin(own, found.sequence, granted.unwrap_or_default(), now)
+                let granted = state.terms.map(|terms| GrantedDeadlines::inherited(terms, now.now_ms));
+                self.begin(own, state.sequence, granted.unwrap_or_default(), now)
             }
-            Opening::Open(epoch) => self.open(epoch, found, now),
-            Opening::Reopen(epoch) => {
-                let quiet = Quiet {
-                    revision: found.heartbeat_revision,
-                    since_ms: now.ms,
+            OpenDecision::Open(epoch) => self.open(epoch, state, now),
+            OpenDecision::Reopen(epoch) => {
+                let quiet = HeartbeatSilence {
+                    revision: state.heartbeat_revision,
+                    since_ms: now.now_ms,
                 };
-                let known = self.quiet.filter(|known| known.revision == quiet.revision);
-                let known = *self.quiet.insert(known.unwrap_or(quiet));
-                let until_ms = known.since_ms.saturating_add(found.patience_ms(&now.timings));
-                if self.looked_ms >= until_ms {
-                    return self.open(epoch, found, now);
+                let silence = self.silence.filter(|silence| silence.revision == quiet.revision);
+                let silence = *self.silence.insert(silence.unwrap_or(quiet));
+                let until_ms = silence.since_ms.saturating_add(state.silence_timeout_ms(&now.timings));
+                if self.last_read_ms >= until_ms {
+                    return self.open(epoch, state, now);
                 }
                 self.due_ms = self.due_ms.min(until_ms);
-                self.wait_for(Obstacle::Rebooted)
+                self.wait_for(SessionBlocker::Rebooted)
             }
-            Opening::Wait(session) => self.wait_for(Obstacle::Occupied(session)),
+            OpenDecision::Wait(session) => self.wait_for(SessionBlocker::Occupied(session)),
         }
     }
 
     /// Handles a heartbeat that counted and has this revision.
-    pub fn counted(&mut self, revision: u64, now: &Now) -> Step {
-        let Some(sent) = self.sent.take() else {
+    pub fn on_committed(&mut self, revision: u64, now: &SessionInput) -> SessionStep {
+        let Some(sent) = self.pending.take() else {
             return self.next(now);
         };
         let epoch = sent.heartbeat.session.epoch;
-        if sent.heartbeat.opens() {
+        if sent.heartbeat.opens_session() {
             let own = OwnSession { epoch, revision };
-            return self.begin(own, sent.heartbeat.sequence, Granted::default(), now);
+            return self.begin(own, sent.heartbeat.sequence, GrantedDeadlines::default(), now);
         }
         self.granted.add(sent.at_ms, sent.heartbeat.terms);
-        self.pace_ms = Some(sent.timings.heartbeat_ms);
-        let until_ms = until_ms(sent.at_ms, &sent.timings, now.is_punctual);
+        self.interval_ms = Some(sent.timings.heartbeat_ms);
+        let until_ms = until_ms(sent.at_ms, &sent.timings, now.is_guard_timely);
         // A lease that ended before the response arrived is useless.
-        if until_ms > now.ms {
+        if until_ms > now.now_ms {
             self.rights.lease = Some(Lease { epoch, until_ms });
         }
         self.next(now)
     }
 
     /// Handles a heartbeat that failed because something it compares has changed.
-    pub fn raced(&mut self, now: &Now) -> Step {
+    pub fn on_conflict(&mut self, now: &SessionInput) -> SessionStep {
         match self.rights.session {
-            Some(_) => self.look(now),
+            Some(_) => self.start_read(now),
             None => self.next(now),
         }
     }
 
-    fn look(&mut self, now: &Now) -> Step {
-        (self.looked_ms, self.sent) = (now.ms, None);
-        Step::Look
+    fn start_read(&mut self, now: &SessionInput) -> SessionStep {
+        (self.last_read_ms, self.pending) = (now.now_ms, None);
+        SessionStep::Read
     }
 
-    fn wait_for(&self, obstacle: Obstacle) -> Step {
-        Step::Wait {
+    fn wait_for(&self, blocker: SessionBlocker) -> SessionStep {
+        SessionStep::Wait {
             until_ms: self.due_ms,
-            obstacle: Some(obstacle),
+            blocker: Some(blocker),
         }
     }
 
     /// The session is open. Its first heartbeat, and with it the lease, follows at once.
-    fn begin(&mut self, own: OwnSession, sequence: HeartbeatSequence, granted: Granted, now: &Now) -> Step {
+    fn begin(
+        &mut self,
+        own: OwnSession,
+        sequence: HeartbeatSequence,
+        granted: GrantedDeadlines,
+        now: &SessionInput,
+    ) -> SessionStep {
         self.rights.session = Some(own);
         (self.sequence, self.granted) = (sequence, granted);
-        (self.pace_ms, self.quiet, self.due_ms) = (None, None, now.ms);
+        (self.interval_ms, self.silence, self.due_ms) = (None, None, now.now_ms);
         self.next(now)
     }
 
-    fn open(&mut self, epoch: Epoch, found: &Found, now: &Now) -> Step {
+    fn open(&mut self, epoch: Epoch, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
         let heartbeat = NextHeartbeat {
             host: self.host,
             session: self.session(epoch),
-            sequence: after(found.sequence),
+            sequence: next_sequence(state.sequence),
             // A new session begins with nothing granted.
-            terms: Terms::of(&now.timings),
-            within_ms: OPEN_WITHIN_MS,
-            session_revision: crate::view::revision_of(found.session.as_ref()),
-            opens_after: Some(found.heartbeat_revision),
+            terms: LeaseTerms::from_timings(&now.timings),
+            timeout_ms: OPEN_TIMEOUT_MS,
+            session_revision: crate::view::revision_of(state.session.as_ref()),
+            opens_after: Some(state.heartbeat_revision),
         };
         self.send(heartbeat, now)
     }
 
-    fn heartbeat(&mut self, own: OwnSession, now: &Now) -> Step {
-        let today_ms = now.timings.heartbeat_ms;
-        let every_ms = self.pace_ms.map_or(today_ms, |pace_ms| pace_ms.min(today_ms));
-        self.due_ms = now.ms + every_ms;
-        self.sequence = after(self.sequence);
+    fn heartbeat(&mut self, own: OwnSession, now: &SessionInput) -> SessionStep {
+        let configured_ms = now.timings.heartbeat_ms;
+        let interval_ms = self
+            .interval_ms
+            .map_or(configured_ms, |pace_ms| pace_ms.min(configured_ms));
+        self.due_ms = now.now_ms + interval_ms;
+        self.sequence = next_sequence(self.sequence);
         let heartbeat = NextHeartbeat {
             host: self.host,
             session: self.session(own.epoch),
             sequence: self.sequence,
-            terms: self.granted.terms(&now.timings, now.ms),
+            terms: self.granted.terms(&now.timings, now.now_ms),
             // By then the next heartbeat is due, and the one after it.
-            within_ms: 2 * every_ms,
+            timeout_ms: 2 * interval_ms,
             session_revision: own.revision,
             opens_after: None,
         };
         self.send(heartbeat, now)
     }
 
-    fn send(&mut self, heartbeat: NextHeartbeat, now: &Now) -> Step {
-        self.sent = Some(Sent {
+    fn send(&mut self, heartbeat: NextHeartbeat, now: &SessionInput) -> SessionStep {
+        self.pending = Some(PendingHeartbeat {
             heartbeat,
-            at_ms: now.ms,
+            at_ms: now.now_ms,
             timings: now.timings,
         });
-        Step::Send(heartbeat)
+        SessionStep::Send(heartbeat)
     }
 
     fn session(&self, epoch: Epoch) -> Session {
@@ -362,17 +378,20 @@ impl HostSession {
 
 /// Until when leased VMs may execute if a heartbeat counts that was sent at this moment under these timings.
 fn until_ms(sent_ms: u64, timings: &Timings, is_punctual: bool) -> u64 {
-    sent_ms + timings.freeze_after_ms.saturating_sub(early_ms(timings, is_punctual))
+    sent_ms
+        + timings
+            .freeze_after_ms
+            .saturating_sub(freeze_margin_ms(timings, is_punctual))
 }
 
-fn wait(until_ms: u64) -> Step {
-    Step::Wait {
+fn wait(until_ms: u64) -> SessionStep {
+    SessionStep::Wait {
         until_ms,
-        obstacle: None,
+        blocker: None,
     }
 }
 
-fn after(sequence: HeartbeatSequence) -> HeartbeatSequence {
+fn next_sequence(sequence: HeartbeatSequence) -> HeartbeatSequence {
     HeartbeatSequence(sequence.0.saturating_add(1))
 }
 

@@ -28,46 +28,46 @@
 use plasmavmc_types::{BootId, Epoch, HeartbeatSequence, HostId, InstanceNonce, Session, SessionState, Timings};
 
 use crate::reconcile::OwnSession;
-use crate::terms::Terms;
+use crate::terms::LeaseTerms;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::vms::visible::runs_nowhere;
+use crate::vms::visible::is_confirmed_stopped;
 
 /// What is stored about a host when it looks for its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct StoredSessionState {
     pub session: Option<Stored<Session>>,
     /// The session belongs to an earlier boot of this machine, or to an instance that the host's operator declared
     /// dead.
-    pub is_outlived: bool,
-    /// See [`may_run_on`]: as of now, or later.
-    pub may_run: bool,
+    pub is_holder_dead: bool,
+    /// See [`may_have_running_vms`]: as of now, or later.
+    pub may_run_vms: bool,
     /// The revision of the last heartbeat; 0: there is none.
     pub heartbeat_revision: u64,
     pub sequence: HeartbeatSequence,
-    pub told: Option<Terms>,
+    pub terms: Option<LeaseTerms>,
 }
 
-impl Found {
+impl StoredSessionState {
     /// How long no heartbeat may arrive before the session is reopened. No host that is in contact is silent for this
     /// long, neither under the current timings nor under those of the last heartbeat.
-    pub(super) fn patience_ms(&self, timings: &Timings) -> u64 {
-        let told_ms = self.told.map_or(0, |told| told.failover_ms);
-        told_ms.max(timings.failover_after_ms)
+    pub(super) fn silence_timeout_ms(&self, timings: &Timings) -> u64 {
+        let announced_ms = self.terms.map_or(0, |terms| terms.failover_ms);
+        announced_ms.max(timings.failover_after_ms)
     }
 }
 
 /// A heartbeat, and since when it has been the last one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Quiet {
+pub(super) struct HeartbeatSilence {
     pub revision: u64,
     pub since_ms: u64,
 }
 
 /// What to do about the session that is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Opening {
+pub(super) enum OpenDecision {
     /// It is open and belongs to this instance.
-    GoOn(OwnSession),
+    Resume(OwnSession),
     Open(Epoch),
     /// As `Open`, once no more heartbeats arrive.
     Reopen(Epoch),
@@ -75,32 +75,32 @@ pub(super) enum Opening {
 }
 
 /// The rules, as in the table above.
-pub(super) fn judge(found: &Found, instance: InstanceNonce, boot_id: BootId) -> Opening {
+pub(super) fn decide(state: &StoredSessionState, instance: InstanceNonce, boot_id: BootId) -> OpenDecision {
     let Some(Stored {
         value: session,
         revision,
-    }) = found.session
+    }) = state.session
     else {
-        return Opening::Open(Epoch::FIRST);
+        return OpenDecision::Open(Epoch::FIRST);
     };
     let is_mine = session.instance == instance && session.boot_id == boot_id;
     let epoch = session.epoch;
     match (session.state, epoch.next()) {
-        (SessionState::Open, _) if is_mine => Opening::GoOn(OwnSession { epoch, revision }),
-        (SessionState::Open, Some(next)) if found.is_outlived => Opening::Reopen(next),
+        (SessionState::Open, _) if is_mine => OpenDecision::Resume(OwnSession { epoch, revision }),
+        (SessionState::Open, Some(next)) if state.is_holder_dead => OpenDecision::Reopen(next),
         (SessionState::Fenced | SessionState::Unconfirmed, Some(next))
-            if is_mine || found.is_outlived || !found.may_run =>
+            if is_mine || state.is_holder_dead || !state.may_run_vms =>
         {
-            Opening::Open(next)
+            OpenDecision::Open(next)
         }
-        _ => Opening::Wait(session),
+        _ => OpenDecision::Wait(session),
     }
 }
 
 /// Whether any VM that was claimed and not reported as ended is placed on a host. While the host's session is fenced,
 /// no VM is placed there, and only the controller writes about those that are. So they can only become fewer.
-pub fn may_run_on(view: &ClusterView, host: HostId) -> bool {
-    let is_there = |vm: &&VmView| vm.placement.as_ref().is_some_and(|at| at.value.host == host);
-    let mut there = view.vms.values().filter(is_there);
-    there.any(|vm| vm.status.is_some() && !runs_nowhere(vm))
+pub fn may_have_running_vms(view: &ClusterView, host: HostId) -> bool {
+    let is_on_host = |vm: &&VmView| vm.placement.as_ref().is_some_and(|at| at.value.host == host);
+    let mut vms = view.vms.values().filter(is_on_host);
+    vms.any(|vm| vm.status.is_some() && !is_confirmed_stopped(vm))
 }

@@ -21,11 +21,11 @@ fn timings(heartbeat_ms: u64, freeze_after_ms: u64, failover_after_ms: u64) -> T
     Timings::new(fields).unwrap()
 }
 
-fn at(ms: u64) -> Now {
-    Now {
-        ms,
+fn at(now_ms: u64) -> SessionInput {
+    SessionInput {
+        now_ms,
         timings: Timings::default(),
-        is_punctual: true,
+        is_guard_timely: true,
         guard_gone_ms: None,
     }
 }
@@ -40,14 +40,14 @@ fn session(epoch: u64, number: u32, state: SessionState) -> Session {
 }
 
 /// A session is stored at revision 7, heartbeat number 40 at revision 9.
-fn found(session: Option<Session>) -> Found {
-    Found {
+fn found(session: Option<Session>) -> StoredSessionState {
+    StoredSessionState {
         session: session.map(|session| Stored::new(session, 7)),
-        is_outlived: false,
-        may_run: true,
+        is_holder_dead: false,
+        may_run_vms: true,
         heartbeat_revision: 9,
         sequence: HeartbeatSequence(40),
-        told: None,
+        terms: None,
     }
 }
 
@@ -57,44 +57,44 @@ fn closed() -> HostSession {
 }
 
 #[track_caller]
-fn sent(step: Step) -> NextHeartbeat {
+fn sent(step: SessionStep) -> NextHeartbeat {
     match step {
-        Step::Send(heartbeat) => heartbeat,
+        SessionStep::Send(heartbeat) => heartbeat,
         step => panic!("{step:?}"),
     }
 }
 
-fn until(until_ms: u64) -> Step {
+fn until(until_ms: u64) -> SessionStep {
     wait(until_ms)
 }
 
 /// It continues in its session at 1000, and has sent its first heartbeat there.
 fn open() -> HostSession {
     let mut host = closed();
-    assert_eq!(host.next(&at(1000)), Step::Look);
-    let first = sent(host.found(&found(Some(session(4, 3, SessionState::Open))), &at(1000)));
-    assert_eq!((first.sequence, first.opens()), (HeartbeatSequence(41), false));
+    assert_eq!(host.next(&at(1000)), SessionStep::Read);
+    let first = sent(host.on_read(&found(Some(session(4, 3, SessionState::Open))), &at(1000)));
+    assert_eq!((first.sequence, first.opens_session()), (HeartbeatSequence(41), false));
     host
 }
 
 #[test]
 fn a_session_is_opened_by_who_may_and_waited_for_by_all_others() {
     use SessionState::{Fenced, Open, Unconfirmed};
-    let check = |stored: Option<(u64, u32, u32, SessionState)>, is_outlived, may_run, expected| {
+    let check = |stored: Option<(u64, u32, u32, SessionState)>, is_holder_dead, may_run_vms, expected| {
         let session = stored.map(|(epoch, number, boot_id, state)| Session {
             boot_id: boot(boot_id),
             ..session(epoch, number, state)
         });
-        let found = Found {
-            is_outlived,
-            may_run,
+        let found = StoredSessionState {
+            is_holder_dead,
+            may_run_vms,
             ..found(session)
         };
-        let told = match opening::judge(&found, instance(3), boot(3)) {
-            Opening::GoOn(own) => format!("go on in {}", own.epoch),
-            Opening::Open(epoch) => format!("open {epoch}"),
-            Opening::Reopen(epoch) => format!("reopen {epoch}"),
-            Opening::Wait(_) => "wait".to_owned(),
+        let told = match opening::decide(&found, instance(3), boot(3)) {
+            OpenDecision::Resume(own) => format!("go on in {}", own.epoch),
+            OpenDecision::Open(epoch) => format!("open {epoch}"),
+            OpenDecision::Reopen(epoch) => format!("reopen {epoch}"),
+            OpenDecision::Wait(_) => "wait".to_owned(),
         };
         assert_eq!(told, expected, "{found:?}");
     };
@@ -120,19 +120,22 @@ fn a_session_is_opened_by_who_may_and_waited_for_by_all_others() {
 #[test]
 fn the_session_is_opened_with_a_heartbeat_and_the_next_one_brings_the_lease() {
     let mut host = closed();
-    assert_eq!(host.next(&at(1000)), Step::Look);
-    let first = sent(host.found(&found(Some(session(4, 3, SessionState::Fenced))), &at(1010)));
-    assert!(first.opens());
+    assert_eq!(host.next(&at(1000)), SessionStep::Read);
+    let first = sent(host.on_read(&found(Some(session(4, 3, SessionState::Fenced))), &at(1010)));
+    assert!(first.opens_session());
     assert_eq!(
         (first.session, first.sequence),
         (session(5, 3, SessionState::Open), HeartbeatSequence(41))
     );
-    assert_eq!(host.rights(), Rights::default());
-    let second = sent(host.counted(20, &at(1050)));
-    assert_eq!((second.opens(), second.sequence), (false, HeartbeatSequence(42)));
+    assert_eq!(host.rights(), HostRights::default());
+    let second = sent(host.on_committed(20, &at(1050)));
+    assert_eq!(
+        (second.opens_session(), second.sequence),
+        (false, HeartbeatSequence(42))
+    );
     assert_eq!(host.rights().session.map(|own| own.revision), Some(20));
     assert_eq!(host.rights().lease, None);
-    assert_eq!(host.counted(21, &at(1090)), until(2050));
+    assert_eq!(host.on_committed(21, &at(1090)), until(2050));
     let epoch = Epoch::from_raw(5);
     // Counted from the sending.
     let until_ms = 5050;
@@ -144,9 +147,9 @@ fn the_session_is_opened_with_a_heartbeat_and_the_next_one_brings_the_lease() {
 fn what_a_heartbeat_compares_is_the_session_and_the_one_before() {
     let of = |heartbeat: NextHeartbeat| {
         let capacity = Capacity { vcpus: 1, memory_mb: 1 };
-        let change = heartbeat.transaction(capacity, Usage::default(), HostFacts::default());
+        let change = heartbeat.transaction(capacity, Usage::default(), HostInfo::default());
         let change = change.unwrap();
-        assert_eq!(change.unguarded(), []);
+        assert_eq!(change.unguarded_keys(), []);
         (
             change.expects,
             change.heartbeat.map(|(_, heartbeat)| heartbeat.sequence),
@@ -155,9 +158,9 @@ fn what_a_heartbeat_compares_is_the_session_and_the_one_before() {
     let (own, heartbeat) = (Key::Session(host_id(1)), Key::Heartbeat(host_id(1)));
     let mut host = closed();
     host.next(&at(1000));
-    let opening = sent(host.found(&found(None), &at(1000)));
+    let opening = sent(host.on_read(&found(None), &at(1000)));
     assert_eq!(of(opening), ([(own.clone(), 0), (heartbeat, 9)].into(), None));
-    let next = sent(host.counted(20, &at(1000)));
+    let next = sent(host.on_committed(20, &at(1000)));
     assert_eq!(of(next), ([(own, 20)].into(), Some(HeartbeatSequence(42))));
 }
 
@@ -170,54 +173,54 @@ fn one_that_does_not_count_asks_for_the_session() {
     };
     let mine = session(4, 3, SessionState::Open);
     let mut host = open();
-    assert_eq!(host.raced(&at(1100)), Step::Look);
+    assert_eq!(host.on_conflict(&at(1100)), SessionStep::Read);
     // The heartbeat came too late.
-    assert_eq!(host.found(&stored(mine, 7), &at(1150)), until(2000));
+    assert_eq!(host.on_read(&stored(mine, 7), &at(1150)), until(2000));
     sent(host.next(&at(2000)));
-    host.raced(&at(2010));
-    let next = sent(host.found(&stored(mine.fenced(), 30), &at(2020)));
-    assert!(next.opens() && next.session.epoch == Epoch::from_raw(5));
+    host.on_conflict(&at(2010));
+    let next = sent(host.on_read(&stored(mine.fenced(), 30), &at(2020)));
+    assert!(next.opens_session() && next.session.epoch == Epoch::from_raw(5));
     assert_eq!(host.rights().session, None);
     // Another instance was faster.
-    assert_eq!(host.raced(&at(2030)), until(3000));
-    assert_eq!(host.next(&at(3000)), Step::Look);
+    assert_eq!(host.on_conflict(&at(2030)), until(3000));
+    assert_eq!(host.next(&at(3000)), SessionStep::Read);
     let other = session(5, 9, SessionState::Open);
-    let obstacle = Some(Obstacle::Occupied(other));
+    let blocker = Some(SessionBlocker::Occupied(other));
     let until_ms = 4000;
     assert_eq!(
-        host.found(&stored(other, 31), &at(3010)),
-        Step::Wait { until_ms, obstacle }
+        host.on_read(&stored(other, 31), &at(3010)),
+        SessionStep::Wait { until_ms, blocker }
     );
 }
 
 #[test]
 fn a_rebooted_host_waits_until_the_heartbeats_of_its_earlier_boot_have_stood_still() {
     let check = |told_ms: Option<u64>, waits_ms: u64| {
-        let told = told_ms.map(|failover_ms| Terms {
+        let terms = told_ms.map(|failover_ms| LeaseTerms {
             lease_ms: 4000,
             failover_ms,
         });
-        let found = |heartbeat_revision| Found {
-            is_outlived: true,
+        let found = |heartbeat_revision| StoredSessionState {
+            is_holder_dead: true,
             heartbeat_revision,
-            told,
+            terms,
             ..found(Some(session(4, 2, SessionState::Open)))
         };
         let mut host = closed();
         let mut look = |ms: u64, revision| {
-            assert_eq!(host.next(&at(ms)), Step::Look);
-            host.found(&found(revision), &at(ms + 10))
+            assert_eq!(host.next(&at(ms)), SessionStep::Read);
+            host.on_read(&found(revision), &at(ms + 10))
         };
-        let rebooted = |until_ms| Step::Wait {
+        let rebooted = |until_ms| SessionStep::Wait {
             until_ms,
-            obstacle: Some(Obstacle::Rebooted),
+            blocker: Some(SessionBlocker::Rebooted),
         };
         assert_eq!(look(1000, 9), rebooted(2000));
         // Another machine sends a heartbeat.
         assert_eq!(look(2000, 10), rebooted(3000));
         let over_ms = 2010 + waits_ms;
         assert_eq!(look(2000 + waits_ms, 10), rebooted(over_ms), "{told_ms:?}");
-        assert!(sent(look(over_ms, 10)).opens(), "{told_ms:?}");
+        assert!(sent(look(over_ms, 10)).opens_session(), "{told_ms:?}");
     };
     check(None, 6000);
     check(Some(5000), 6000);
@@ -228,22 +231,22 @@ fn a_rebooted_host_waits_until_the_heartbeats_of_its_earlier_boot_have_stood_sti
 fn an_answer_that_is_not_there_in_time_is_given_up() {
     let mut host = open();
     let next = sent(host.next(&at(3000)));
-    assert_eq!((next.sequence, next.within_ms), (HeartbeatSequence(42), 2000));
+    assert_eq!((next.sequence, next.timeout_ms), (HeartbeatSequence(42), 2000));
     assert_eq!(host.rights().lease, None);
     // Its response came when the lease was over.
-    host.counted(20, &at(7000));
+    host.on_committed(20, &at(7000));
     assert_eq!(host.rights().lease, None);
 }
 
 #[test]
 fn without_a_guard_no_session_is_opened_and_an_open_one_falls_silent_after_a_lease() {
-    let without = |ms, gone_ms| Now {
+    let without = |ms, gone_ms| SessionInput {
         guard_gone_ms: Some(gone_ms),
         ..at(ms)
     };
     let mut host = closed();
     assert_eq!(host.next(&without(1000, 0)), until(2000));
-    assert_eq!(host.next(&at(1001)), Step::Look);
+    assert_eq!(host.next(&at(1001)), SessionStep::Read);
     let mut host = open();
     sent(host.next(&without(2000, 3999)));
     assert_eq!(host.next(&without(3000, 4000)), until(4000));
@@ -253,17 +256,17 @@ fn without_a_guard_no_session_is_opened_and_an_open_one_falls_silent_after_a_lea
 #[test]
 fn a_slower_pace_waits_for_a_heartbeat_that_counted_under_it() {
     let (slow, fast) = (timings(3000, 12_000, 16_000), timings(500, 2500, 4000));
-    let under = |timings, ms| Now { timings, ..at(ms) };
+    let under = |timings, ms| SessionInput { timings, ..at(ms) };
     let mut host = open();
-    assert_eq!(host.counted(20, &at(1010)), until(2000));
+    assert_eq!(host.on_committed(20, &at(1010)), until(2000));
     // Sent under the slow timings, but the next one still comes soon.
     sent(host.next(&under(slow, 2000)));
-    assert_eq!(host.counted(21, &under(slow, 2010)), until(3000));
+    assert_eq!(host.on_committed(21, &under(slow, 2010)), until(3000));
     sent(host.next(&under(slow, 3000)));
-    assert_eq!(host.counted(22, &under(slow, 3010)), until(6000));
+    assert_eq!(host.on_committed(22, &under(slow, 3010)), until(6000));
     // A shorter interval applies at once.
     sent(host.next(&under(fast, 6000)));
-    assert_eq!(host.counted(23, &under(fast, 6010)), until(6500));
+    assert_eq!(host.on_committed(23, &under(fast, 6010)), until(6500));
 }
 
 #[test]
@@ -285,7 +288,7 @@ fn the_lease_of_an_earlier_session_proves_nothing() {
             epoch: Epoch::from_raw(epoch),
             until_ms: 5000,
         });
-        Rights { session, lease }.lease_left_ms(1000)
+        HostRights { session, lease }.lease_left_ms(1000)
     };
     assert_eq!(left(Some(4), Some(4)), 4000);
     assert_eq!(left(None, Some(4)), 4000);
@@ -295,7 +298,7 @@ fn the_lease_of_an_earlier_session_proves_nothing() {
 
 #[test]
 fn a_stranger_waits_for_what_may_run() {
-    let runs = |cluster: &Cluster| may_run_on(&cluster.view, host_id(1));
+    let runs = |cluster: &Cluster| may_have_running_vms(&cluster.view, host_id(1));
     let placed = Cluster::of_hosts(2).with_vm(1).placed(1, 1);
     assert!(!runs(&placed), "nobody has claimed it");
     let running = placed.says(1, plasmavmc_types::ObservedState::Running);

@@ -8,32 +8,32 @@
 //! keeps is merged with the one above.
 //!
 //! Disks are replaced in two steps, so that all of them change or none: their host prepares files beside them and
-//! commits [`replace`], then the files get their names. The VM does not start in between ([`holds_back`]).
+//! commits [`replace`], then the files get their names. The VM does not start in between ([`start_blocker`]).
 //!
 //! Must never: give up the layer of a job that still runs; let a replica count as in sync with disks that were replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    CopyState, Disk, DiskFormat, DiskWork, HostId, ObservedState, Operation, OperationId, OperationKind, PowerWanted,
-    ReplacedDisks, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
+    DesiredPower, Disk, DiskFormat, DiskTask, HostId, ObservedState, Operation, OperationId, OperationKind,
+    ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
 };
 
 use crate::code::Code;
-use crate::problem::{BySubject, LONG_MS, Problem};
-use crate::replicas::{Known, record};
+use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
+use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::vms::lifecycle::{Rejection, refusal, refuse_deleted};
+use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 use crate::vms::visible::is_off;
 
 /// Every layer makes some reads slower.
 pub const MAX_SNAPSHOTS: usize = 16;
 /// The file that the guest writes is merged into a layer that nobody keeps once it has this size...
-const FOLD_BYTES: u64 = 256 << 20;
+const MIN_MERGE_BYTES: u64 = 256 << 20;
 /// ...and this part of the layer's size. Until then, some data is in both.
-const FOLD_PARTS: u64 = 8;
+const MERGE_SIZE_DIVISOR: u64 = 8;
 
 /// The tag of the layers that a job seals on the VM's host.
 pub fn tag(job: OperationId) -> String {
@@ -52,13 +52,13 @@ pub fn tags_of(snapshot: &Snapshot) -> Vec<String> {
 }
 
 /// The restore points of a VM; none if nothing is stored.
-pub fn of(view: &ClusterView, vm: VmId) -> RestorePoints {
-    let stored = view.vms.get(&vm).and_then(|vm| vm.points.as_ref());
+pub fn restore_points(view: &ClusterView, vm: VmId) -> RestorePoints {
+    let stored = view.vms.get(&vm).and_then(|vm| vm.restore_points.as_ref());
     stored.map(|stored| stored.value.clone()).unwrap_or_default()
 }
 
 /// The jobs that work on the disks of a VM now.
-pub fn jobs_of(view: &ClusterView, vm: VmId) -> impl Iterator<Item = (&Operation, &DiskWork)> {
+pub fn disk_jobs(view: &ClusterView, vm: VmId) -> impl Iterator<Item = (&Operation, &DiskTask)> {
     let open = view.unfinished_operations();
     open.filter_map(move |job| match &job.task {
         Task::Disks { vm: of, work, .. } if *of == vm => Some((job, work)),
@@ -75,12 +75,12 @@ pub fn restorable_snapshots(points: &RestorePoints) -> impl Iterator<Item = &Sna
 /// The tags whose layers must not be merged away. A half-merged layer still has its tag, so a tag that was given up must
 /// never be kept again.
 pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
-    let points = of(view, vm);
+    let points = restore_points(view, vm);
     let mut kept: BTreeSet<String> = restorable_snapshots(&points).flat_map(tags_of).collect();
     let backups = points.backups.iter();
     let backups = backups.filter(|(target, _)| view.backup_targets.contains_key(*target));
     kept.extend(backups.filter_map(|(_, state)| Some(tag(state.last.as_ref()?.job))));
-    kept.extend(jobs_of(view, vm).flat_map(|(job, _)| [tag(job.id), replica_tag(job.id)]));
+    kept.extend(disk_jobs(view, vm).flat_map(|(job, _)| [tag(job.id), replica_tag(job.id)]));
     kept
 }
 
@@ -93,7 +93,7 @@ pub struct Layer {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tidy {
+pub enum CompactionStep {
     /// The layer with this index takes the data and the tag of the one above.
     Merge(usize),
     /// Seal the file that the guest writes, so that it can be merged.
@@ -102,14 +102,14 @@ pub enum Tidy {
 
 /// What keeps a chain short. `layers` begin with the file that the guest writes, which is never merged itself: a crash
 /// between QEMU's switch to the layer below and the change of the file names would lose writes.
-pub fn tidy(layers: &[Layer], kept: &BTreeSet<String>) -> Option<Tidy> {
+pub fn next_compaction(layers: &[Layer], kept: &BTreeSet<String>) -> Option<CompactionStep> {
     let is_free = |layer: &Layer| !kept.contains(&layer.tag);
     if let Some(index) = layers.iter().skip(2).position(is_free) {
-        return Some(Tidy::Merge(index + 2));
+        return Some(CompactionStep::Merge(index + 2));
     }
     let [written, below, ..] = layers else { return None };
-    let is_large = written.used_bytes >= FOLD_BYTES.max(below.used_bytes / FOLD_PARTS);
-    (is_free(below) && is_large).then_some(Tidy::Seal)
+    let is_large = written.used_bytes >= MIN_MERGE_BYTES.max(below.used_bytes / MERGE_SIZE_DIVISOR);
+    (is_free(below) && is_large).then_some(CompactionStep::Seal)
 }
 
 /// The job that makes an image from a disk of this VM now.
@@ -126,9 +126,9 @@ pub fn is_steady(view: &ClusterView, vm: VmId) -> bool {
 }
 
 /// Why a VM does not start now.
-pub fn holds_back(view: &ClusterView, vm: VmId) -> Option<&'static str> {
-    let points = &view.vms.get(&vm)?.points.as_ref()?.value;
-    let is_open = |id| jobs_of(view, vm).any(|(job, _)| job.id == id);
+pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
+    let points = &view.vms.get(&vm)?.restore_points.as_ref()?.value;
+    let is_open = |id| disk_jobs(view, vm).any(|(job, _)| job.id == id);
     match points.replacing {
         Some(_) => Some("its disks are being replaced"),
         None => points
@@ -146,26 +146,26 @@ pub fn is_first_host(view: &ClusterView, host: HostId) -> bool {
 }
 
 /// The VMs that this host has to start, each with the job that has switched it off and then died.
-pub fn left_off(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationId)> {
-    let stopped = |(id, vm): (&VmId, &VmView)| Some((*id, vm.points.as_ref()?.value.stopped_by?));
+pub fn vms_to_restart(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationId)> {
+    let stopped = |(id, vm): (&VmId, &VmView)| Some((*id, vm.restore_points.as_ref()?.value.stopped_by?));
     let is_left = |(vm, job): &(VmId, OperationId)| {
-        is_first_host(view, host) && jobs_of(view, *vm).all(|(open, _)| open.id != *job)
+        is_first_host(view, host) && disk_jobs(view, *vm).all(|(open, _)| open.id != *job)
     };
     view.vms.iter().filter_map(stopped).filter(is_left).collect()
 }
 
 /// Adds to an operation what it means for [`RestorePoints::stopped_by`]. `job` is the one that orders it, if any. A stop or
 /// a start by anybody else overrules that job.
-pub fn note_order(
+pub fn track_stopped_by(
     view: &ClusterView,
     vm: VmId,
     (kind, job): (OperationKind, Option<OperationId>),
     write: Transaction,
 ) -> Result<Transaction, Rejection> {
-    let mut points = of(view, vm);
+    let mut points = restore_points(view, vm);
     let stopped_by = match kind {
         OperationKind::Start if job.is_some() && job != points.stopped_by => {
-            return Err(not_now(
+            return Err(failed_precondition(
                 "OVERRULED",
                 "the VM was stopped or started by another request".to_owned(),
             ));
@@ -177,30 +177,32 @@ pub fn note_order(
     if std::mem::replace(&mut points.stopped_by, stopped_by) == stopped_by {
         return Ok(write);
     }
-    let seen = view.vms.get(&vm).and_then(|vm| vm.points.as_ref());
-    Ok(write.expect_seen(Key::Points(vm), seen).put(Entry::Points(vm, points)))
+    let seen = view.vms.get(&vm).and_then(|vm| vm.restore_points.as_ref());
+    Ok(write
+        .expect_seen(Key::Snapshots(vm), seen)
+        .put(Entry::Snapshots(vm, points)))
 }
 
-fn not_now(reason: &'static str, message: String) -> Rejection {
-    refusal(Code::FailedPrecondition, reason, message)
+fn failed_precondition(reason: &'static str, message: String) -> Rejection {
+    rejection(Code::FailedPrecondition, reason, message)
 }
 
 /// A VM whose disks exist, on a host that has all their data.
 #[derive(Debug, Clone, Copy)]
-pub struct AtHome<'a> {
+pub struct VmDisks<'a> {
     view: &'a ClusterView,
     vm: &'a VmView,
     pub record: &'a Stored<VmRecord>,
     pub host: HostId,
 }
 
-impl<'a> AtHome<'a> {
-    pub fn of(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
+impl<'a> VmDisks<'a> {
+    pub fn resolve(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
         let known = view.vms.get(&id);
         let Some((vm, record)) = known.and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
-            return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("VM {id} not found")));
+            return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {id} not found")));
         };
-        refuse_deleted(&record.value, &[])?;
+        check_not_deleted(&record.value, &[])?;
         let name = &record.value.spec().name;
         let found = vm.placement.as_ref().map(|placement| Self {
             view,
@@ -210,12 +212,16 @@ impl<'a> AtHome<'a> {
         });
         let found = found.filter(|found| !found.disks().is_empty()).ok_or_else(|| {
             let message = format!("VM {name} has no pool volume of its own. Disks are created at the first start");
-            not_now("NO_DISKS", message)
+            failed_precondition("NO_DISKS", message)
         })?;
-        let is_behind = |known: Known<'_>| known.copy(found.host).is_none_or(|copy| copy.state != CopyState::In);
-        if Known::of(view, id).is_some_and(is_behind) {
+        let is_behind = |known: ReplicaSet<'_>| {
+            known
+                .replica(found.host)
+                .is_none_or(|copy| copy.state != ReplicaState::InSync)
+        };
+        if ReplicaSet::of(view, id).is_some_and(is_behind) {
             let message = format!("the host of VM {name} has no in-sync replica: check the state of its replicas");
-            return Err(not_now("DISKS_ELSEWHERE", message).with("vm", name));
+            return Err(failed_precondition("DISKS_ELSEWHERE", message).with("vm", name));
         }
         Ok(found)
     }
@@ -229,8 +235,8 @@ impl<'a> AtHome<'a> {
     }
 
     /// Also while it is off only because of a job.
-    pub fn is_meant_to_run(&self) -> bool {
-        self.record.value.power() == PowerWanted::On || of(self.view, self.id()).stopped_by.is_some()
+    pub fn should_run(&self) -> bool {
+        self.record.value.power() == DesiredPower::On || restore_points(self.view, self.id()).stopped_by.is_some()
     }
 
     /// The disks that were created for the VM, and that it writes.
@@ -244,8 +250,8 @@ impl<'a> AtHome<'a> {
     }
 
     /// Refuses while something else changes which files the disks consist of, or relies on them staying.
-    pub fn check_settled(&self) -> Result<(), Rejection> {
-        let points = self.vm.points.as_ref();
+    pub fn check_not_busy(&self) -> Result<(), Rejection> {
+        let points = self.vm.restore_points.as_ref();
         let why = if self.vm.migration.is_some() || self.vm.is_arriving() {
             "it is being migrated"
         } else if points.is_some_and(|points| points.value.replacing.is_some()) {
@@ -256,23 +262,23 @@ impl<'a> AtHome<'a> {
             return Ok(());
         };
         let message = format!("VM {} is busy: {why}. Try again later", self.record.value.spec().name);
-        Err(refusal(Code::Aborted, "DISKS_BUSY", message))
+        Err(rejection(Code::Aborted, "DISKS_BUSY", message))
     }
 
     /// Checks that a job may begin.
-    pub fn admit(&self, work: &DiskWork) -> Result<(), Rejection> {
+    pub fn admit(&self, work: &DiskTask) -> Result<(), Rejection> {
         let name = &self.record.value.spec().name;
-        self.check_settled()?;
-        if let Some((other, _)) = jobs_of(self.view, self.id()).find(|(_, other)| excludes(work, other)) {
+        self.check_not_busy()?;
+        if let Some((other, _)) = disk_jobs(self.view, self.id()).find(|(_, other)| conflicts(work, other)) {
             let message = format!(
                 "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or \
                  cancel it",
-                other.task.word(),
+                other.task.verb(),
                 other.id
             );
             return Err(Rejection {
                 operation: Some(other.id),
-                ..refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+                ..rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
             });
         }
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
@@ -282,27 +288,27 @@ impl<'a> AtHome<'a> {
                  VM to convert its disks",
                 disk.name
             );
-            return Err(not_now("DISK_IS_RAW", message).with("vm", name));
+            return Err(failed_precondition("DISK_IS_RAW", message).with("vm", name));
         }
-        let snapshots = of(self.view, self.id()).snapshots;
+        let snapshots = restore_points(self.view, self.id()).snapshots;
         match work {
-            DiskWork::Snapshot { snapshot, .. } if snapshots.iter().any(|other| other.name == *snapshot) => {
+            DiskTask::Snapshot { snapshot, .. } if snapshots.iter().any(|other| other.name == *snapshot) => {
                 let message = format!("snapshot {snapshot} of VM {name} already exists: choose another name");
-                Err(not_now("SNAPSHOT_EXISTS", message))
+                Err(failed_precondition("SNAPSHOT_EXISTS", message))
             }
-            DiskWork::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::NAME => {
+            DiskTask::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::NAME => {
                 let message = format!(
                     "the name {snapshot} is reserved for disks replaced by a restore or revert: \
                      choose another name"
                 );
-                Err(not_now("SNAPSHOT_EXISTS", message))
+                Err(failed_precondition("SNAPSHOT_EXISTS", message))
             }
-            DiskWork::Revert { snapshot } if replaced(self.view, self.id(), snapshot).is_some() => Ok(()),
-            DiskWork::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
+            DiskTask::Revert { snapshot } if replaced_disks(self.view, self.id(), snapshot).is_some() => Ok(()),
+            DiskTask::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
                 let message = format!("VM {name} has reached the limit of {MAX_SNAPSHOTS} snapshots: delete one");
-                Err(not_now("TOO_MANY_SNAPSHOTS", message))
+                Err(failed_precondition("TOO_MANY_SNAPSHOTS", message))
             }
-            DiskWork::Revert { snapshot } => find(self.view, self.id(), snapshot).map(drop),
+            DiskTask::Revert { snapshot } => find(self.view, self.id(), snapshot).map(drop),
             _ => Ok(()),
         }
     }
@@ -326,20 +332,20 @@ impl<'a> AtHome<'a> {
             });
         });
         let write = write.expect_seen(Key::Status(self.id()), self.vm.status.as_ref());
-        match Known::of(self.view, self.id()) {
+        match ReplicaSet::of(self.view, self.id()) {
             _ if !self.is_off() => None,
-            Some(known) => record::before_replacement(&known, write, now_ms),
-            None => Some(write.expect_absent(Key::Copies(self.id()))),
+            Some(known) => record::prepare_disk_replacement(&known, write, now_ms),
+            None => Some(write.expect_absent(Key::Replicas(self.id()))),
         }
     }
 }
 
 /// Whether two jobs of one VM must not run together.
-fn excludes(one: &DiskWork, other: &DiskWork) -> bool {
-    let replaces = |work: &DiskWork| matches!(work, DiskWork::Revert { .. } | DiskWork::Restore { .. });
+fn conflicts(one: &DiskTask, other: &DiskTask) -> bool {
+    let replaces = |work: &DiskTask| matches!(work, DiskTask::Revert { .. } | DiskTask::Restore { .. });
     // A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
     let only_reads =
-        |work: &DiskWork| matches!(work, DiskWork::Backup { .. } | DiskWork::Test { .. } | DiskWork::Export);
+        |work: &DiskTask| matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export);
     let is_same = std::mem::discriminant(one) == std::mem::discriminant(other) && one.target() == other.target();
     is_same || replaces(one) && !only_reads(other) || replaces(other) && !only_reads(one)
 }
@@ -348,12 +354,12 @@ fn excludes(one: &DiskWork, other: &DiskWork) -> bool {
 pub fn edit(view: &ClusterView, id: VmId, change: impl FnOnce(&mut RestorePoints)) -> Option<Transaction> {
     let vm = view.vms.get(&id)?;
     let record = vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
-    let mut points = of(view, id);
+    let mut points = restore_points(view, id);
     change(&mut points);
     let write = Transaction::new()
         .expect(Key::VmRecord(id), record.revision)
-        .expect_seen(Key::Points(id), vm.points.as_ref());
-    Some(write.put(Entry::Points(id, points)))
+        .expect_seen(Key::Snapshots(id), vm.restore_points.as_ref());
+    Some(write.put(Entry::Snapshots(id, points)))
 }
 
 /// Stores what a host has found: whether it has the snapshots of these jobs, and why it cannot merge. `None`: nothing is new.
@@ -364,7 +370,7 @@ pub fn report(
     has: &BTreeMap<OperationId, bool>,
     merge_problem: Option<&str>,
 ) -> Option<Transaction> {
-    let mut next = of(view, vm);
+    let mut next = restore_points(view, vm);
     for snapshot in &mut next.snapshots {
         match has.get(&snapshot.job) {
             Some(true) => drop(snapshot.hosts.insert(host)),
@@ -375,7 +381,7 @@ pub fn report(
     next.merge_problems.remove(&host);
     next.merge_problems
         .extend(merge_problem.map(|problem| (host, problem.to_owned())));
-    (next != of(view, vm)).then(|| edit(view, vm, |points| *points = next))?
+    (next != restore_points(view, vm)).then(|| edit(view, vm, |points| *points = next))?
 }
 
 /// What people have to know about snapshots, by subject.
@@ -386,15 +392,15 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
             subject,
             Problem {
                 text,
-                after_ms: LONG_MS,
+                delay_ms: LONG_DELAY_MS,
             },
         ))
     };
     for record in view.vm_records().filter(|record| !record.is_deleted()) {
-        let (vm, name, points) = (record.id(), &record.spec().name, of(view, record.id()));
+        let (vm, name, points) = (record.id(), &record.spec().name, restore_points(view, record.id()));
         let has_disks = |host: HostId| {
-            view.vms.get(&vm).is_some_and(|vm| vm.concerns(host))
-                || Known::of(view, vm).is_some_and(|known| known.is_there(host))
+            view.vms.get(&vm).is_some_and(|vm| vm.involves_host(host))
+                || ReplicaSet::of(view, vm).is_some_and(|known| known.is_in_sync(host))
         };
         let hosts: Vec<HostId> = view.hosts.keys().copied().filter(|host| has_disks(*host)).collect();
         for (host, why) in points.merge_problems.iter().filter(|(host, _)| hosts.contains(host)) {
@@ -422,23 +428,28 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
 }
 
 /// The replaced disks of a VM, if it has some and this is their name.
-pub fn replaced(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<ReplacedDisks> {
-    of(view, vm).replaced.filter(|_| name.as_str() == ReplacedDisks::NAME)
+pub fn replaced_disks(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<ReplacedDisks> {
+    restore_points(view, vm)
+        .replaced
+        .filter(|_| name.as_str() == ReplacedDisks::NAME)
 }
 
 /// Gives up the replaced disks of one VM of this host whose time is over.
 pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
-    let is_over = |vm: &VmView| {
-        let replaced = vm.points.as_ref().and_then(|points| points.value.replaced.as_ref());
-        vm.concerns(host) && replaced.is_some_and(|replaced| replaced.is_expired(now_ms))
+    let is_expired = |vm: &VmView| {
+        let replaced = vm
+            .restore_points
+            .as_ref()
+            .and_then(|points| points.value.replaced.as_ref());
+        vm.involves_host(host) && replaced.is_some_and(|replaced| replaced.is_expired(now_ms))
     };
-    let mut expired = view.vms.iter().filter(|(_, vm)| is_over(vm));
+    let mut expired = view.vms.iter().filter(|(_, vm)| is_expired(vm));
     expired.find_map(|(vm, _)| edit(view, *vm, |points| points.replaced = None))
 }
 
 /// Why deleting the snapshot with this index frees no space for now.
-pub fn why_space_stays(view: &ClusterView, vm: VmId, index: usize) -> Option<String> {
-    let points = of(view, vm);
+pub fn retained_space_reason(view: &ClusterView, vm: VmId, index: usize) -> Option<String> {
+    let points = restore_points(view, vm);
     let job = points.snapshots.get(index)?.job;
     if restorable_snapshots(&points)
         .filter(|snapshot| snapshot.job == job)
@@ -457,11 +468,11 @@ pub fn why_space_stays(view: &ClusterView, vm: VmId, index: usize) -> Option<Str
 
 /// A snapshot, with its place among those of its VM.
 pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Snapshot), Rejection> {
-    let mut snapshots = of(view, vm).snapshots.into_iter().enumerate();
+    let mut snapshots = restore_points(view, vm).snapshots.into_iter().enumerate();
     snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("snapshot {name} of VM {vm} not found");
-        refusal(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with("vm", vm)
+        rejection(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with("vm", vm)
     })
 }
 

@@ -1,6 +1,6 @@
 use plasmavmc_types::{
-    BackupState, Consistency, Copies, CopiesEpoch, Copy, DiskLocation, LastBackup, ObservedState, OperationState,
-    PoolName, VmName,
+    BackupState, Consistency, DiskLocation, LastBackup, ObservedState, OperationState, PoolName, Replica, ReplicaEpoch,
+    ReplicaRecord, VmName,
 };
 
 use super::*;
@@ -29,7 +29,7 @@ pub fn change(cluster: &mut Cluster, vm: u32, change: impl FnOnce(&mut RestorePo
     assert!(write.apply_to(&mut cluster.view, revision));
 }
 
-pub fn with_work(cluster: Cluster, state: OperationState, work: DiskWork) -> Cluster {
+pub fn with_work(cluster: Cluster, state: OperationState, work: DiskTask) -> Cluster {
     cluster.with_job(1, 1, |job| {
         let (vm, name) = (vm_id(1), VmName::new("vm1").unwrap());
         (job.state, job.task) = (state, Task::Disks { vm, name, work });
@@ -57,15 +57,22 @@ fn a_layer_that_nobody_keeps_is_merged_but_never_with_the_file_of_the_guest() {
             used_bytes: used_mb << 20,
         };
         let layers: Vec<Layer> = chain.iter().map(layer).collect();
-        assert_eq!(tidy(&layers, &["kept".to_owned()].into()), expected, "{chain:?}");
+        assert_eq!(
+            next_compaction(&layers, &["kept".to_owned()].into()),
+            expected,
+            "{chain:?}"
+        );
     };
     check(&[("", 9000)], None);
     check(&[("", 9000), ("kept", 1)], None);
     check(&[("", 1), ("free", 1)], None);
     check(&[("", 300), ("free", 9000)], None);
-    check(&[("", 300), ("free", 1000)], Some(Tidy::Seal));
-    check(&[("", 1), ("kept", 1), ("free", 1)], Some(Tidy::Merge(2)));
-    check(&[("", 1), ("free", 1), ("kept", 1), ("free", 1)], Some(Tidy::Merge(3)));
+    check(&[("", 300), ("free", 1000)], Some(CompactionStep::Seal));
+    check(&[("", 1), ("kept", 1), ("free", 1)], Some(CompactionStep::Merge(2)));
+    check(
+        &[("", 1), ("free", 1), ("kept", 1), ("free", 1)],
+        Some(CompactionStep::Merge(3)),
+    );
 }
 
 #[test]
@@ -91,7 +98,7 @@ fn layers_are_kept_for_snapshots_and_running_jobs() {
     let stored = BTreeSet::from([tag(operation_id(7)), replica_tag(operation_id(7)), tag(operation_id(8))]);
     assert_eq!(kept_tags(&cluster.view, vm_id(1)), stored);
     for (state, more) in [(OperationState::Running, 2), (OperationState::Cancelled, 0)] {
-        let cluster = with_work(cluster.clone(), state, DiskWork::Export);
+        let cluster = with_work(cluster.clone(), state, DiskTask::Export);
         assert_eq!(kept_tags(&cluster.view, vm_id(1)).len(), stored.len() + more);
     }
 }
@@ -100,12 +107,12 @@ fn layers_are_kept_for_snapshots_and_running_jobs() {
 fn jobs_that_would_disturb_each_other_are_refused() {
     let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
-    let take = |text| DiskWork::Snapshot {
+    let take = |text| DiskTask::Snapshot {
         snapshot: name(text),
         description: String::new(),
     };
-    let revert = |text| DiskWork::Revert { snapshot: name(text) };
-    let backup = |text| DiskWork::Backup {
+    let revert = |text| DiskTask::Revert { snapshot: name(text) };
+    let backup = |text| DiskTask::Backup {
         target: name(text),
         plan: None,
     };
@@ -121,7 +128,7 @@ fn jobs_that_would_disturb_each_other_are_refused() {
         (take("new"), revert("s7"), busy),
     ] {
         let cluster = with_work(cluster.clone(), OperationState::Running, running);
-        let refused = AtHome::of(&cluster.view, vm_id(1)).unwrap().admit(&asked).err();
+        let refused = VmDisks::resolve(&cluster.view, vm_id(1)).unwrap().admit(&asked).err();
         assert_eq!(refused.map(|refused| refused.reason), expected, "{asked:?}");
     }
 }
@@ -129,7 +136,7 @@ fn jobs_that_would_disturb_each_other_are_refused() {
 #[test]
 fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     let replace = |cluster: &Cluster| {
-        AtHome::of(&cluster.view, vm_id(1))
+        VmDisks::resolve(&cluster.view, vm_id(1))
             .unwrap()
             .replace(operation_id(5), Vec::new(), 1)
     };
@@ -140,34 +147,34 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
         fields.volumes = [disk("root").own_volume().unwrap()].into();
     });
     let boot = off.view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
-    let copy = Copy::whole(CopiesEpoch::FIRST, boot, CopiesEpoch::FIRST);
-    let copies = |live| Copies {
-        epoch: CopiesEpoch::FIRST,
+    let copy = Replica::in_sync(ReplicaEpoch::FIRST, boot, ReplicaEpoch::FIRST);
+    let copies = |live| ReplicaRecord {
+        epoch: ReplicaEpoch::FIRST,
         live,
         clean: !live,
         moving: None,
-        copies: [(host_id(1), copy), (host_id(2), copy)].into(),
+        replicas: [(host_id(1), copy), (host_id(2), copy)].into(),
     };
-    off.view.put(Entry::Copies(vm_id(1), copies(true)), 900);
+    off.view.put(Entry::Replicas(vm_id(1), copies(true)), 900);
     assert!(replace(&off).is_none());
-    off.view.put(Entry::Copies(vm_id(1), copies(false)), 901);
+    off.view.put(Entry::Replicas(vm_id(1), copies(false)), 901);
     assert!(replace(&off).unwrap().apply_to(&mut off.view, 902));
-    let known = Known::of(&off.view, vm_id(1)).unwrap();
-    let other = known.copy(host_id(2)).unwrap();
+    let known = ReplicaSet::of(&off.view, vm_id(1)).unwrap();
+    let other = known.replica(host_id(2)).unwrap();
     assert_eq!(
-        (other.state, other.full, known.copies.value.clean),
-        (CopyState::Out, true, false)
+        (other.state, other.needs_full_sync, known.replicas.value.clean),
+        (ReplicaState::OutOfSync, true, false)
     );
-    assert!(holds_back(&off.view, vm_id(1)).is_some());
+    assert!(start_blocker(&off.view, vm_id(1)).is_some());
 }
 
 #[test]
 fn one_host_starts_a_vm_again_once_the_job_that_has_stopped_it_is_over() {
     let left = |state, host| {
-        let work = DiskWork::Revert { snapshot: name("s1") };
+        let work = DiskTask::Revert { snapshot: name("s1") };
         let mut cluster = with_work(with_disk(Cluster::of_hosts(2), 1, 2), state, work);
         change(&mut cluster, 1, |points| points.stopped_by = Some(operation_id(1)));
-        left_off(&cluster.view, host_id(host))
+        vms_to_restart(&cluster.view, host_id(host))
     };
     assert_eq!(left(OperationState::Cancelled, 1), [(vm_id(1), operation_id(1))]);
     assert_eq!(
@@ -181,7 +188,7 @@ fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
     let (mut view, job) = (with_disk(Cluster::of_hosts(1), 1, 1).view, Some(operation_id(1)));
     let mut order = |kind, job| {
         let (write, revision) = (
-            note_order(&view, vm_id(1), (kind, job), Transaction::new()),
+            track_stopped_by(&view, vm_id(1), (kind, job), Transaction::new()),
             view.revision + 1,
         );
         write.is_ok_and(|write| write.apply_to(&mut view, revision))
@@ -216,17 +223,20 @@ fn replaced_disks_are_given_up_after_a_day() {
     change(&mut cluster, 1, |points| {
         points.replaced = Some(replaced_with(Vec::new()))
     });
-    assert_eq!(expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS), None);
+    assert_eq!(
+        expire_replaced(&cluster.view, host_id(1), ReplacedDisks::RETENTION_MS),
+        None
+    );
     let problems = |now_ms| crate::backups::problems(&cluster.view, now_ms).len();
     assert_eq!(
         [
-            problems(ReplacedDisks::KEPT_MS + 1),
-            problems(ReplacedDisks::KEPT_MS + 1 + LONG_MS)
+            problems(ReplacedDisks::RETENTION_MS + 1),
+            problems(ReplacedDisks::RETENTION_MS + 1 + LONG_DELAY_MS)
         ],
         [0, 1]
     );
-    let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS + 1).unwrap();
-    assert!(expired.apply_to(&mut cluster.view, 900) && of(&cluster.view, vm_id(1)).replaced.is_none());
+    let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::RETENTION_MS + 1).unwrap();
+    assert!(expired.apply_to(&mut cluster.view, 900) && restore_points(&cluster.view, vm_id(1)).replaced.is_none());
 }
 
 #[test]
@@ -236,7 +246,7 @@ fn deleting_a_snapshot_says_why_its_space_is_not_freed() {
         points.snapshots = [6, 7, 8].map(|number| snapshot(number, false)).into();
         points.replaced = Some(replaced_with(vec![snapshot(6, false)]));
     });
-    let why = |cluster: &Cluster, index| why_space_stays(&cluster.view, vm_id(1), index);
+    let why = |cluster: &Cluster, index| retained_space_reason(&cluster.view, vm_id(1), index);
     assert!(why(&running, 0).unwrap().contains("snapshot undo still uses its data"));
     assert_eq!([why(&running, 1), why(&running, 2)], [None, None]);
     let off = running.off(1).says(1, ObservedState::Stopped);

@@ -11,8 +11,8 @@ use std::mem;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest,
-    ImageName, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId,
+    BackupPlan, BackupTarget, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName,
+    Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, ReplicaRecord, RequestId,
     RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
@@ -25,13 +25,14 @@ use table::{place, stored};
 
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::values::{
-    Alerts, Amounts, ClusterConfig, DecisionId, DroppedImage, Format, KeptDisks, KeyChange, KeyStep, Limits, Login,
-    LoginKind, LoginOwner, Mail, PlacementMode, Recovery, Request, TheCluster, Token, User,
+    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
+    LoginKind, LoginOwner, MailConfig, PlacementMode, QuotaAmounts, Recovery, RequestRecord, SingletonId, StoreFormat,
+    User, UserScope,
 };
 
 stored! {
     /// The settings of the cluster.
-    Config(TheCluster) = ClusterConfig, "/cluster/", "", in config;
+    Config(SingletonId) = ClusterConfig, "/cluster/", "", in config;
     HostRecord(HostId) = HostRecord, "/hosts/", "/record", in hosts.record;
     /// The host's right to write.
     Session(HostId) = Session, "/hosts/", "/session", in hosts.session;
@@ -40,11 +41,11 @@ stored! {
     Placement(VmId) = Placement, "/vms/", "/placement", in vms.placement;
     Status(VmId) = VmStatus, "/vms/", "/status", in vms.status;
     /// Which hosts have a copy of the VM's disks, and which copies are in sync.
-    Copies(VmId) = Copies, "/vms/", "/copies", in vms.copies;
+    Replicas(VmId) = ReplicaRecord, "/vms/", "/copies", in vms.replicas;
     /// The running VM is on its way to another host.
     Migration(VmId) = Migration, "/vms/", "/migration", in vms.migration;
     /// The snapshots and the last backups of the VM.
-    Points(VmId) = RestorePoints, "/vms/", "/points", in vms.points;
+    Snapshots(VmId) = RestorePoints, "/vms/", "/points", in vms.restore_points;
     /// Shows whether a pool with copies was restored from a backup.
     PoolStamps(HostId) = PoolStamps, "/pool-stamps/", "", in pool_stamps;
     /// The VM that has this name.
@@ -63,11 +64,11 @@ stored! {
     KeptDisks(VmId) = KeptDisks, "/kept-disks/", "", in kept_disks;
     /// An operation that the engine of a host runs.
     Job(OperationId) = Operation, "/jobs/", "", in operations;
-    Request(RequestId) = Request, "/requests/", "", in requests;
+    Request(RequestId) = RequestRecord, "/requests/", "", in requests;
     /// A lifecycle operation, which `plan` and `reconcile` carry out.
     Operation(OperationId) = Operation, "/ops/", "", in operations;
     Decision(DecisionId) = Decision, "/decisions/", "", in decisions;
-    Token(TokenId) = Token, "/tokens/", "", in tokens;
+    Token(TokenId) = JoinTokenRecord, "/tokens/", "", in tokens;
     /// Who may call from elsewhere.
     User(UserName) = User, "/users/", "", in users;
     /// Who did what.
@@ -76,16 +77,16 @@ stored! {
     Environment(ShortName) = Environment, "/environments/", "", in environments;
     /// The logins of browsers, and links that lead to one.
     Login(TokenId) = Login, "/logins/", "", in logins;
-    Alerts(TheCluster) = Alerts, "/alerts/", "", in alerts;
+    Alerts(SingletonId) = Alerts, "/alerts/", "", in alerts;
     BackupTarget(ShortName) = BackupTarget, "/backup-targets/", "", in backup_targets;
     BackupPlan(ShortName) = BackupPlan, "/backup-plans/", "", in backup_plans;
 }
 
 impl Key {
     /// The key of the cluster's settings.
-    pub const CONFIG: Self = Self::Config(TheCluster);
+    pub const CONFIG: Self = Self::Config(SingletonId);
 
-    pub fn of_operation(operation: &Operation) -> Self {
+    pub fn for_operation(operation: &Operation) -> Self {
         match operation.lifecycle() {
             Some(_) => Self::Operation(operation.id),
             None => Self::Job(operation.id),
@@ -94,7 +95,7 @@ impl Key {
 
     /// Whether any server may change single fields of the value. The other values are always written as a whole by
     /// their owner, so unknown fields of an earlier value are not kept.
-    pub fn is_edited(&self) -> bool {
+    pub fn is_patchable(&self) -> bool {
         match self {
             Self::Config(_)
             | Self::HostRecord(_)
@@ -106,7 +107,7 @@ impl Key {
             | Self::Token(_)
             | Self::User(_)
             | Self::Alerts(_)
-            | Self::Points(_)
+            | Self::Snapshots(_)
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)
             | Self::Environment(_) => true,
@@ -114,7 +115,7 @@ impl Key {
             | Self::Heartbeat(_)
             | Self::Placement(_)
             | Self::Status(_)
-            | Self::Copies(_)
+            | Self::Replicas(_)
             | Self::Migration(_)
             | Self::PoolStamps(_)
             | Self::Name(_)
@@ -140,7 +141,7 @@ impl Key {
 
 impl From<ClusterConfig> for Entry {
     fn from(config: ClusterConfig) -> Self {
-        Self::Config(TheCluster, config)
+        Self::Config(SingletonId, config)
     }
 }
 
@@ -176,7 +177,7 @@ impl From<Environment> for Entry {
 
 impl From<Operation> for Entry {
     fn from(operation: Operation) -> Self {
-        match Key::of_operation(&operation) {
+        match Key::for_operation(&operation) {
             Key::Job(id) => Self::Job(id, operation),
             _ => Self::Operation(operation.id, operation),
         }

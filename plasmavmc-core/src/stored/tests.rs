@@ -21,7 +21,7 @@ fn keys_are_what_people_find_in_the_store() {
         (Key::VmRecord(vm), format!("/vms/{id}/record")),
         (Key::Placement(vm), format!("/vms/{id}/placement")),
         (Key::Status(vm), format!("/vms/{id}/status")),
-        (Key::Copies(vm), format!("/vms/{id}/copies")),
+        (Key::Replicas(vm), format!("/vms/{id}/copies")),
         (Key::Migration(vm), format!("/vms/{id}/migration")),
         (Key::Name(VmName::new("web-1").unwrap()), "/names/web-1".to_owned()),
         (Key::Number(VmNumber::new(101).unwrap()), "/vmids/101".to_owned()),

@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 /// The fields that identify the elements of a list.
-const NAMES: [&str; 2] = ["name", "id"];
+const ID_FIELDS: [&str; 2] = ["name", "id"];
 
 /// The parts of a value that this version does not know.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Unknown {
+pub struct UnknownFields {
     fields: Map<String, Value>,
-    within: BTreeMap<String, Unknown>,
+    nested: BTreeMap<String, UnknownFields>,
 }
 
-impl Unknown {
+impl UnknownFields {
     /// The fields that are in the stored bytes and not in those that this version writes for the same value.
     pub fn between(stored: &[u8], known: &[u8]) -> Option<Self> {
         // What this version has written itself contains no unknown fields.
@@ -28,12 +28,12 @@ impl Unknown {
             return None;
         }
         let read = |bytes| serde_json::from_slice::<Value>(bytes).ok();
-        let unknown = Self::of(&read(stored)?, &read(known)?);
+        let unknown = Self::diff(&read(stored)?, &read(known)?);
         (!unknown.is_empty()).then_some(unknown)
     }
 
     /// Restores the fields in the bytes of a later value.
-    pub fn restored(&self, bytes: &[u8]) -> Vec<u8> {
+    pub fn merge_into(&self, bytes: &[u8]) -> Vec<u8> {
         let Ok(mut value) = serde_json::from_slice(bytes) else {
             return bytes.to_vec();
         };
@@ -42,25 +42,25 @@ impl Unknown {
     }
 
     fn is_empty(&self) -> bool {
-        self.fields.is_empty() && self.within.is_empty()
+        self.fields.is_empty() && self.nested.is_empty()
     }
 
-    fn of(stored: &Value, known: &Value) -> Self {
+    fn diff(stored: &Value, known: &Value) -> Self {
         let mut unknown = Self::default();
         match (stored, known) {
             (Value::Object(stored), Value::Object(known)) => {
                 for (field, value) in stored {
                     match known.get(field) {
-                        Some(known) => unknown.add(field, Self::of(value, known)),
+                        Some(known) => unknown.add(field, Self::diff(value, known)),
                         None => drop(unknown.fields.insert(field.clone(), value.clone())),
                     }
                 }
             }
             (Value::Array(stored), Value::Array(known)) => {
-                let known: BTreeMap<&str, &Value> = known.iter().filter_map(named).collect();
-                for (name, value) in stored.iter().filter_map(named) {
+                let known: BTreeMap<&str, &Value> = known.iter().filter_map(with_id).collect();
+                for (name, value) in stored.iter().filter_map(with_id) {
                     if let Some(known) = known.get(name) {
-                        unknown.add(name, Self::of(value, known));
+                        unknown.add(name, Self::diff(value, known));
                     }
                 }
             }
@@ -71,7 +71,7 @@ impl Unknown {
 
     fn add(&mut self, field: &str, unknown: Self) {
         if !unknown.is_empty() {
-            self.within.insert(field.to_owned(), unknown);
+            self.nested.insert(field.to_owned(), unknown);
         }
     }
 
@@ -81,7 +81,7 @@ impl Unknown {
                 for (field, value) in &self.fields {
                     object.entry(field).or_insert_with(|| value.clone());
                 }
-                for (field, unknown) in &self.within {
+                for (field, unknown) in &self.nested {
                     if let Some(value) = object.get_mut(field) {
                         unknown.restore(value);
                     }
@@ -89,7 +89,7 @@ impl Unknown {
             }
             Value::Array(elements) => {
                 for element in elements {
-                    let unknown = named(element).and_then(|(name, _)| self.within.get(name));
+                    let unknown = with_id(element).and_then(|(name, _)| self.nested.get(name));
                     if let Some(unknown) = unknown {
                         unknown.restore(element);
                     }
@@ -100,8 +100,8 @@ impl Unknown {
     }
 }
 
-fn named(element: &Value) -> Option<(&str, &Value)> {
-    let name = NAMES.iter().find_map(|name| element.get(name)?.as_str())?;
+fn with_id(element: &Value) -> Option<(&str, &Value)> {
+    let name = ID_FIELDS.iter().find_map(|name| element.get(name)?.as_str())?;
     Some((name, element))
 }
 
@@ -114,8 +114,8 @@ mod tests {
     fn kept(stored: Value, known: Value, later: Value) -> Value {
         let bytes = |value: Value| value.to_string().into_bytes();
         let later = bytes(later);
-        match Unknown::between(&bytes(stored), &bytes(known)) {
-            Some(unknown) => serde_json::from_slice(&unknown.restored(&later)).unwrap(),
+        match UnknownFields::between(&bytes(stored), &bytes(known)) {
+            Some(unknown) => serde_json::from_slice(&unknown.merge_into(&later)).unwrap(),
             None => serde_json::from_slice(&later).unwrap(),
         }
     }
@@ -147,8 +147,8 @@ mod tests {
 
     #[test]
     fn a_value_of_this_version_has_nothing_unknown() {
-        assert_eq!(Unknown::between(b"{\"a\":1}", b"{\"a\":1}"), None);
+        assert_eq!(UnknownFields::between(b"{\"a\":1}", b"{\"a\":1}"), None);
         // An older version did not write a field that has a default now.
-        assert_eq!(Unknown::between(b"{\"a\":1}", b"{\"a\":1,\"b\":null}"), None);
+        assert_eq!(UnknownFields::between(b"{\"a\":1}", b"{\"a\":1,\"b\":null}"), None);
     }
 }

@@ -13,17 +13,18 @@ fn timings(heartbeat_ms: u64, freeze_after_ms: u64, failover_after_ms: u64) -> T
     .unwrap()
 }
 
-fn terms(lease_ms: u64, failover_ms: u64) -> Terms {
-    Terms { lease_ms, failover_ms }
+fn terms(lease_ms: u64, failover_ms: u64) -> LeaseTerms {
+    LeaseTerms { lease_ms, failover_ms }
 }
 
 #[test]
 fn a_heartbeat_says_no_less_than_what_is_granted_already() {
     let (long, short) = (timings(1000, 20_000, 25_000), timings(1000, 4000, 6000));
-    let mut granted = Granted::default();
+    let mut granted = GrantedDeadlines::default();
     assert_eq!(granted.terms(&long, 1000), terms(20_000, 25_000));
     granted.add(1000, granted.terms(&long, 1000));
-    let check = |granted: Granted, now_ms, expected| assert_eq!(granted.terms(&short, now_ms), expected, "{now_ms}");
+    let check =
+        |granted: GrantedDeadlines, now_ms, expected| assert_eq!(granted.terms(&short, now_ms), expected, "{now_ms}");
     check(granted, 2000, terms(19_000, 24_000));
     // That it counted changes nothing: it contained what was granted already.
     granted.add(2000, granted.terms(&short, 2000));
@@ -37,7 +38,7 @@ fn a_heartbeat_says_no_less_than_what_is_granted_already() {
 #[test]
 fn a_process_that_follows_another_one_takes_over_what_the_stored_heartbeat_says() {
     let short = timings(1000, 4000, 6000);
-    let granted = Granted::inherited(terms(20_000, 25_000), 5000);
+    let granted = GrantedDeadlines::inherited(terms(20_000, 25_000), 5000);
     assert_eq!(granted.terms(&short, 5000), terms(20_000, 25_000));
     assert_eq!(granted.terms(&short, 29_000), terms(4000, 6000));
 }
@@ -48,12 +49,12 @@ fn a_host_is_judged_by_its_heartbeat_and_by_today_whichever_is_longer() {
         let mut cluster = Cluster::default().with_host(1, |heartbeat| {
             (heartbeat.lease_ms, heartbeat.failover_ms) = (lease_ms, failover_ms);
         });
-        cluster.view.set(|config| config.timings = today);
+        cluster.view.edit_settings(|config| config.timings = today);
         let host = cluster.view.hosts.get(&host_id(1)).unwrap();
         let seen = (
-            patience_ms(&cluster.view, host),
+            fence_timeout_ms(&cluster.view, host),
             lease_ms_of(&cluster, host),
-            is_under_others(&cluster.view, host),
+            has_outdated_terms(&cluster.view, host),
         );
         assert_eq!(seen, (patience, lease, others), "{lease_ms} {failover_ms} {today:?}");
     };
@@ -76,9 +77,9 @@ fn a_host_without_a_heartbeat_is_judged_by_today() {
     let mut cluster = Cluster::of_hosts(1);
     cluster.view.hosts.get_mut(&host_id(1)).unwrap().heartbeat = None;
     let host = cluster.view.hosts.get(&host_id(1)).unwrap();
-    assert_eq!(patience_ms(&cluster.view, host), 6000);
+    assert_eq!(fence_timeout_ms(&cluster.view, host), 6000);
     assert_eq!(lease_ms(&cluster.view, host), 4000);
-    assert!(!is_under_others(&cluster.view, host) && says_them(host));
+    assert!(!has_outdated_terms(&cluster.view, host) && reports_terms(host));
 }
 
 /// What happens to a heartbeat.
@@ -103,7 +104,7 @@ fn any_sent() -> impl Strategy<Value = Sent> {
     let fate = prop_oneof![Just(Fate::Counted), Just(Fate::Unanswered), Just(Fate::Lost)];
     let timings = (100u64..3000, 0u64..20_000, 0u64..5000).prop_map(|(heartbeat, slack, late)| {
         let freeze = 2 * heartbeat + 1500 + slack;
-        timings(heartbeat, freeze, Timings::least_failover_ms(freeze) + late)
+        timings(heartbeat, freeze, Timings::min_failover_ms(freeze) + late)
     });
     (0u64..6000, timings, fate, prop::bool::weighted(0.1)).prop_map(|(after_ms, timings, fate, restarted)| Sent {
         after_ms,
@@ -120,17 +121,17 @@ proptest! {
     /// heartbeat says waits until the guard's deadline, plus the margin of the lease that the deadline comes from.
     #[test]
     fn no_stored_heartbeat_lets_a_fence_come_before_the_deadline_and_its_margin(life in prop::collection::vec(any_sent(), 1..40)) {
-        let (mut now_ms, mut granted) = (1_000_000, Granted::default());
+        let (mut now_ms, mut granted) = (1_000_000, GrantedDeadlines::default());
         // The guard's deadline, and the earliest time for a fence, which is later by the margin.
         let (mut deadline_ms, mut fair_ms) = (0, 0);
-        let mut stored: Option<(u64, Terms)> = None;
+        let mut stored: Option<(u64, LeaseTerms)> = None;
         for sent in life {
             now_ms += sent.after_ms;
             if let Some((_, told)) = stored.filter(|_| sent.restarted) {
-                granted = Granted::inherited(told, now_ms);
+                granted = GrantedDeadlines::inherited(told, now_ms);
             }
             let told = granted.terms(&sent.timings, now_ms);
-            prop_assert!(told.failover_ms >= Timings::least_failover_ms(told.lease_ms));
+            prop_assert!(told.failover_ms >= Timings::min_failover_ms(told.lease_ms));
             if matches!(sent.fate, Fate::Counted) {
                 granted.add(now_ms, told);
                 deadline_ms = deadline_ms.max(now_ms + sent.timings.freeze_after_ms);

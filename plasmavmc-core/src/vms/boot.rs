@@ -4,78 +4,79 @@
 //! since; start a new VM without its dependencies (it waits, the reason is reported, and a person decides).
 
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, Dependency, DependencyReached, ObservedState, PowerWanted, ReadyWhen, VmId, VmRecord,
+    AgentHealth, AgentPolicy, Dependency, DependencyCondition, DesiredPower, ObservedState, ReadyCondition, VmId,
+    VmRecord,
 };
 
 use crate::view::{ClusterView, VmView};
 use crate::vms::ready;
-use crate::vms::visible::seconds;
+use crate::vms::visible::format_duration;
 
 /// What VMs are sorted by when many have to start: higher priority first, then older first.
-pub fn order(record: &VmRecord) -> (u8, u64, VmId) {
+pub fn sort_key(record: &VmRecord) -> (u8, u64, VmId) {
     (u8::MAX - record.spec().priority, record.created_at_ms(), record.id())
 }
 
 /// The unmet dependencies of this VM, for people; `None`: it may start.
-pub fn waits_for(view: &ClusterView, vm: VmId, now_ms: u64) -> Option<String> {
-    let known = view.vms.get(&vm)?;
-    let record = &known.record.as_ref()?.value;
-    let has_begun = has_begun(known, record);
+pub fn unmet_dependencies(view: &ClusterView, vm: VmId, now_ms: u64) -> Option<String> {
+    let vm_view = view.vms.get(&vm)?;
+    let record = &vm_view.record.as_ref()?.value;
+    let has_begun = has_started(vm_view, record);
     let counts = |dependency: &&Dependency| !(has_begun && is_off_on_purpose(view, dependency.vm));
     let missing: Vec<String> = record
         .spec()
         .depends_on
         .iter()
         .filter(counts)
-        .filter_map(|dependency| missing(view, record, *dependency, now_ms))
+        .filter_map(|dependency| unmet_reason(view, record, *dependency, now_ms))
         .collect();
     (!missing.is_empty()).then(|| format!("waiting for {}", missing.join(" and for ")))
 }
 
 /// Whether the VM was started already since it was last switched on. If so, its dependencies were met then.
-fn has_begun(vm: &VmView, record: &VmRecord) -> bool {
+fn has_started(vm: &VmView, record: &VmRecord) -> bool {
     let status = vm.status.as_ref().map(|status| &status.value);
     status.is_some_and(|status| status.process.is_some() || status.generation >= record.generation().get())
 }
 
 fn is_off_on_purpose(view: &ClusterView, vm: VmId) -> bool {
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-    record.is_none_or(|record| record.value.power() == PowerWanted::Off)
+    record.is_none_or(|record| record.value.power() == DesiredPower::Off)
 }
 
 /// What is still missing for one dependency.
-fn missing(view: &ClusterView, record: &VmRecord, dependency: Dependency, now_ms: u64) -> Option<String> {
+fn unmet_reason(view: &ClusterView, record: &VmRecord, dependency: Dependency, now_ms: u64) -> Option<String> {
     let name = view.vm_name(dependency.vm);
     let Some(needed) = view.vms.get(&dependency.vm).filter(|vm| vm.record.is_some()) else {
         return Some(format!("VM {name}, which does not exist"));
     };
-    let Some(since_ms) = reached_since(needed, dependency.until) else {
+    let Some(since_ms) = met_since(needed, dependency.until) else {
         return Some(describe(view, needed, dependency));
     };
     let delay_ms = u64::from(record.spec().start_delay_s) * 1000;
     let left_ms = since_ms.saturating_add(delay_ms).saturating_sub(now_ms);
     (left_ms > 0).then(|| {
-        let delay = seconds(delay_ms);
+        let delay = format_duration(delay_ms);
         format!("the start delay of {delay} after VM {name}")
     })
 }
 
 /// Since when the dependency has been met.
-fn reached_since(needed: &VmView, until: DependencyReached) -> Option<u64> {
+fn met_since(needed: &VmView, until: DependencyCondition) -> Option<u64> {
     let status = &needed.current_status()?.value;
     if status.state != ObservedState::Running {
         return None;
     }
-    if until == DependencyReached::Ready && ready_when(needed).is_some() {
+    if until == DependencyCondition::Ready && ready_when(needed).is_some() {
         return status.ready_since_ms;
     }
     let has_agent = needed.record.as_ref()?.value.spec().agent != AgentPolicy::None;
     let is_ready = status.agent == AgentHealth::Responding;
-    let is_there = until == DependencyReached::Running || !has_agent || is_ready;
-    is_there.then_some(status.since_ms)
+    let is_met = until == DependencyCondition::Running || !has_agent || is_ready;
+    is_met.then_some(status.since_ms)
 }
 
-fn ready_when(needed: &VmView) -> Option<&ReadyWhen> {
+fn ready_when(needed: &VmView) -> Option<&ReadyCondition> {
     needed.record.as_ref()?.value.spec().ready_when.as_ref()
 }
 
@@ -86,8 +87,8 @@ fn describe(view: &ClusterView, needed: &VmView, Dependency { vm, until }: Depen
         None => "not placed",
     };
     match (until, ready_when(needed)) {
-        (DependencyReached::Ready, Some(when)) if state == "running" => ready::lacks(view, vm, when),
-        (DependencyReached::Ready, None) if state == "running" => {
+        (DependencyCondition::Ready, Some(when)) if state == "running" => ready::not_ready_reason(view, vm, when),
+        (DependencyCondition::Ready, None) if state == "running" => {
             format!("the guest agent of VM {name}, which has not responded")
         }
         _ => format!("VM {name}, which is {state}"),

@@ -10,11 +10,11 @@ pub const WAITING: &str = "waiting";
 /// The attempt failed because this host does not find the VM's volumes.
 pub const NO_DISKS: &str = "no-disks";
 /// The VM is paused, or about to be, until there is space for its disks. It then resumes by itself.
-pub const NO_ROOM: &str = "no-room";
+pub const NO_SPACE: &str = "no-room";
 /// Some changes to the specification take effect at the next start.
-pub const NEXT_START: &str = "next-start";
+pub const RESTART_REQUIRED: &str = "next-start";
 /// What its text begins with, before the fields.
-pub const COUNTS_LATER: &str = "restart to apply: ";
+pub const RESTART_REQUIRED_PREFIX: &str = "restart to apply: ";
 /// The guest has not released devices that are to be removed. They stay until the next start.
 pub const NOT_REMOVED: &str = "not-removed";
 /// A write failed because the disk is full. Hosts report this about a machine.
@@ -24,11 +24,11 @@ pub(crate) const RESTARTING: &str = "restarting";
 /// The host has accepted a reboot during this attempt.
 pub(crate) const REBOOTING: &str = "rebooting";
 /// The agent has answered, and the guest was asked to power off, for a restart.
-pub(crate) const GOING_DOWN: &str = "going-down";
+pub(crate) const POWERING_OFF: &str = "going-down";
 /// QEMU's process exists, but does not respond.
-pub const MONITOR_SILENT: &str = "monitor-silent";
+pub const MONITOR_UNRESPONSIVE: &str = "monitor-silent";
 /// A process of the VM runs that the server could not take over.
-pub const LEFT_ALONE: &str = "left-alone";
+pub const NOT_ADOPTED: &str = "left-alone";
 
 const MAX_TEXT_BYTES: usize = 1024;
 
@@ -40,29 +40,29 @@ pub(crate) fn has(status: &VmStatus, name: &str) -> bool {
 }
 
 /// Whether the attempt failed for a temporary reason.
-pub(crate) fn waits(status: &VmStatus) -> bool {
+pub(crate) fn is_waiting(status: &VmStatus) -> bool {
     has(status, WAITING) || has(status, NO_DISKS)
 }
 
 /// The reason shown for a VM that is paused for lack of disk space and resumes by itself.
-pub fn waits_for_room(status: &VmStatus) -> Option<&str> {
+pub fn no_space_reason(status: &VmStatus) -> Option<&str> {
     let found = status
         .conditions
         .iter()
-        .find(|condition| condition.name.as_str() == NO_ROOM)?;
+        .find(|condition| condition.name.as_str() == NO_SPACE)?;
     Some(&found.text)
 }
 
 /// Whether the condition belongs to an order that is in progress.
-pub(crate) fn is_of_order(condition: &Condition) -> bool {
-    [RESTARTING, REBOOTING, GOING_DOWN].contains(&condition.name.as_str())
+pub(crate) fn is_operation_marker(condition: &Condition) -> bool {
+    [RESTARTING, REBOOTING, POWERING_OFF].contains(&condition.name.as_str())
 }
 
 /// Adds a condition, and replaces one of the same name.
 pub(crate) fn set(conditions: &mut Vec<Condition>, name: &str, text: impl Into<String>) {
     unset(conditions, name);
     if let Ok(name) = ShortName::new(name) {
-        let text = shortened(&text.into());
+        let text = truncate_start(&text.into());
         conditions.push(Condition { name, text });
     }
 }
@@ -72,7 +72,7 @@ pub(crate) fn unset(conditions: &mut Vec<Condition>, name: &str) {
 }
 
 /// Shortens a text to fit into a status. It keeps the end, because QEMU prints the cause of an error last.
-pub(crate) fn shortened(text: &str) -> String {
+pub(crate) fn truncate_start(text: &str) -> String {
     let text = text.trim();
     let mut start = text.len().saturating_sub(MAX_TEXT_BYTES - "... ".len());
     if text.len() <= MAX_TEXT_BYTES {

@@ -31,51 +31,51 @@ impl DeviceChange {
 
 /// The differences between the running VM and its specification.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Difference {
+pub struct SpecDiff {
     /// Changes to make now, in this order: removed devices free their slots for new ones.
-    pub now: Vec<DeviceChange>,
+    pub live: Vec<DeviceChange>,
     /// The fields whose changes take effect at the next start: `memory_mb`, `disks.root`.
-    pub later: Vec<String>,
+    pub needs_restart: Vec<String>,
 }
 
-impl Difference {
-    pub fn between(runs: &VmSpec, wanted: &VmSpec) -> Self {
+impl SpecDiff {
+    pub fn between(running: &VmSpec, desired: &VmSpec) -> Self {
         let mut difference = Self::default();
-        if runs == wanted {
+        if running == desired {
             return difference;
         }
-        difference.disks(runs, wanted);
-        difference.nics(runs, wanted);
-        difference.cdroms(runs, wanted);
-        difference.fields(runs, wanted);
+        difference.diff_disks(running, desired);
+        difference.diff_nics(running, desired);
+        difference.diff_cdroms(running, desired);
+        difference.diff_fields(running, desired);
         difference
     }
 
-    fn disks(&mut self, runs: &VmSpec, wanted: &VmSpec) {
+    fn diff_disks(&mut self, running: &VmSpec, desired: &VmSpec) {
         let named = |disks: &[Disk], name: &ShortName| disks.iter().find(|disk| disk.name == *name).cloned();
-        let lies_in = |disks: &[Disk], other: &Disk| disks.iter().any(|disk| disk.location == other.location);
-        let first = runs.disks.first().map(|disk| &disk.name);
-        let boots_from = |disk: &Disk| first == Some(&disk.name) || runs.boot_order.contains(&disk.name);
-        for disk in runs
+        let shares_location = |disks: &[Disk], other: &Disk| disks.iter().any(|disk| disk.location == other.location);
+        let first = running.disks.first().map(|disk| &disk.name);
+        let boots_from = |disk: &Disk| first == Some(&disk.name) || running.boot_order.contains(&disk.name);
+        for disk in running
             .disks
             .iter()
-            .filter(|disk| named(&wanted.disks, &disk.name).is_none())
+            .filter(|disk| named(&desired.disks, &disk.name).is_none())
         {
-            let stays = boots_from(disk) || lies_in(&wanted.disks, disk);
+            let stays = boots_from(disk) || shares_location(&desired.disks, disk);
             self.add(
                 stays,
                 DeviceChange::RemoveDisk(disk.name.clone()),
                 ("disks", &disk.name),
             );
         }
-        let has_scsi = runs.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
-        for disk in &wanted.disks {
-            let (waits, change) = match named(&runs.disks, &disk.name) {
-                Some(known) if known == *disk => continue,
-                Some(known) => {
-                    let limited = known.clone().limited_as(disk);
-                    if limited != known {
-                        self.now.push(DeviceChange::LimitDisk(disk.name.clone()));
+        let has_scsi = running.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
+        for disk in &desired.disks {
+            let (needs_restart, change) = match named(&running.disks, &disk.name) {
+                Some(current) if current == *disk => continue,
+                Some(current) => {
+                    let limited = current.clone().with_limits_of(disk);
+                    if limited != current {
+                        self.live.push(DeviceChange::LimitDisk(disk.name.clone()));
                     }
                     if limited == *disk {
                         continue;
@@ -84,69 +84,82 @@ impl Difference {
                         size_mb: disk.size_mb,
                         ..limited
                     };
-                    let is_grown = grown == *disk && disk.size_mb > known.size_mb;
+                    let is_grown = grown == *disk && disk.size_mb > current.size_mb;
                     (!is_grown, DeviceChange::GrowDisk(disk.name.clone()))
                 }
                 None => {
-                    let has_no_place = disk.bus == DiskBus::Sata || disk.bus == DiskBus::VirtioScsi && !has_scsi;
-                    let waits = has_no_place || lies_in(&runs.disks, disk);
-                    (waits, DeviceChange::AddDisk(disk.name.clone()))
+                    let cannot_hotplug = disk.bus == DiskBus::Sata || disk.bus == DiskBus::VirtioScsi && !has_scsi;
+                    let needs_restart = cannot_hotplug || shares_location(&running.disks, disk);
+                    (needs_restart, DeviceChange::AddDisk(disk.name.clone()))
                 }
             };
-            self.add(waits, change, ("disks", &disk.name));
+            self.add(needs_restart, change, ("disks", &disk.name));
         }
     }
 
-    fn nics(&mut self, runs: &VmSpec, wanted: &VmSpec) {
+    fn diff_nics(&mut self, running: &VmSpec, desired: &VmSpec) {
         let named = |nics: &[Nic], name: &ShortName| nics.iter().find(|nic| nic.name == *name).cloned();
-        for nic in runs.nics.iter().filter(|nic| named(&wanted.nics, &nic.name).is_none()) {
-            self.now.push(DeviceChange::RemoveNic(nic.name.clone()));
+        for nic in running
+            .nics
+            .iter()
+            .filter(|nic| named(&desired.nics, &nic.name).is_none())
+        {
+            self.live.push(DeviceChange::RemoveNic(nic.name.clone()));
         }
-        if wanted.allowed_ports != runs.allowed_ports {
-            self.now.push(DeviceChange::AllowPorts);
+        if desired.allowed_ports != running.allowed_ports {
+            self.live.push(DeviceChange::AllowPorts);
         }
-        for nic in &wanted.nics {
-            match named(&runs.nics, &nic.name) {
-                Some(known) if known == *nic => {}
-                Some(known) => {
+        for nic in &desired.nics {
+            match named(&running.nics, &nic.name) {
+                Some(current) if current == *nic => {}
+                Some(current) => {
                     let limited = Nic {
                         bandwidth_mb: nic.bandwidth_mb,
-                        ..known
+                        ..current
                     };
-                    let waits = limited != *nic;
-                    self.add(waits, DeviceChange::LimitNic(nic.name.clone()), ("nics", &nic.name));
+                    let needs_restart = limited != *nic;
+                    self.add(
+                        needs_restart,
+                        DeviceChange::LimitNic(nic.name.clone()),
+                        ("nics", &nic.name),
+                    );
                 }
                 None => {
-                    let waits = nic.model != NicModel::Virtio;
-                    self.add(waits, DeviceChange::AddNic(nic.name.clone()), ("nics", &nic.name));
+                    let needs_restart = nic.model != NicModel::Virtio;
+                    self.add(
+                        needs_restart,
+                        DeviceChange::AddNic(nic.name.clone()),
+                        ("nics", &nic.name),
+                    );
                 }
             }
         }
     }
 
-    fn cdroms(&mut self, runs: &VmSpec, wanted: &VmSpec) {
+    fn diff_cdroms(&mut self, running: &VmSpec, desired: &VmSpec) {
         let named = |cdroms: &[Cdrom], name: &ShortName| cdroms.iter().find(|cdrom| cdrom.name == *name).cloned();
-        let is_gone = |cdrom: &&Cdrom| named(&wanted.cdroms, &cdrom.name).is_none();
-        let gone = runs.cdroms.iter().filter(is_gone);
-        self.later.extend(gone.map(|cdrom| format!("cdroms.{}", cdrom.name)));
-        for cdrom in &wanted.cdroms {
-            let known = named(&runs.cdroms, &cdrom.name);
-            if known.as_ref() != Some(cdrom) {
+        let is_gone = |cdrom: &&Cdrom| named(&desired.cdroms, &cdrom.name).is_none();
+        let gone = running.cdroms.iter().filter(is_gone);
+        self.needs_restart
+            .extend(gone.map(|cdrom| format!("cdroms.{}", cdrom.name)));
+        for cdrom in &desired.cdroms {
+            let current = named(&running.cdroms, &cdrom.name);
+            if current.as_ref() != Some(cdrom) {
                 let change = DeviceChange::ChangeDisc(cdrom.name.clone());
-                self.add(known.is_none(), change, ("cdroms", &cdrom.name));
+                self.add(current.is_none(), change, ("cdroms", &cdrom.name));
             }
         }
     }
 
-    fn add(&mut self, waits: bool, change: DeviceChange, (list, name): (&str, &ShortName)) {
-        match waits {
-            true => self.later.push(format!("{list}.{name}")),
-            false => self.now.push(change),
+    fn add(&mut self, needs_restart: bool, change: DeviceChange, (list, name): (&str, &ShortName)) {
+        match needs_restart {
+            true => self.needs_restart.push(format!("{list}.{name}")),
+            false => self.live.push(change),
         }
     }
 
     /// Every new field must be listed here, with or without the need to restart QEMU for it.
-    fn fields(&mut self, runs: &VmSpec, wanted: &VmSpec) {
+    fn diff_fields(&mut self, running: &VmSpec, desired: &VmSpec) {
         let VmSpecFields {
             vcpus,
             memory_mb,
@@ -162,7 +175,7 @@ impl Difference {
             watchdog,
             cloud_init,
             tpm,
-            copies,
+            replicas,
             // Compared device by device, above.
             disks: _,
             nics: _,
@@ -180,30 +193,30 @@ impl Difference {
             affinity: _,
             labels: _,
             notes: _,
-            protected: _,
+            deletion_protection: _,
             exposed_ports: _,
             ready_when: _,
-        } = &**wanted;
+        } = &**desired;
         let is_new = [
-            ("vcpus", *vcpus != runs.vcpus),
-            ("memory_mb", *memory_mb != runs.memory_mb),
-            ("cpu", *cpu != runs.cpu),
-            ("machine", *machine != runs.machine),
-            ("firmware", *firmware != runs.firmware),
-            ("direct_boot", *direct_boot != runs.direct_boot),
-            ("boot_order", *boot_order != runs.boot_order),
-            ("display", *display != runs.display),
-            ("rng", *rng != runs.rng),
-            ("balloon", *balloon != runs.balloon),
-            ("pvpanic", *pvpanic != runs.pvpanic),
-            ("watchdog", *watchdog != runs.watchdog),
-            ("cloud_init", *cloud_init != runs.cloud_init),
-            ("tpm", *tpm != runs.tpm),
+            ("vcpus", *vcpus != running.vcpus),
+            ("memory_mb", *memory_mb != running.memory_mb),
+            ("cpu", *cpu != running.cpu),
+            ("machine", *machine != running.machine),
+            ("firmware", *firmware != running.firmware),
+            ("direct_boot", *direct_boot != running.direct_boot),
+            ("boot_order", *boot_order != running.boot_order),
+            ("display", *display != running.display),
+            ("rng", *rng != running.rng),
+            ("balloon", *balloon != running.balloon),
+            ("pvpanic", *pvpanic != running.pvpanic),
+            ("watchdog", *watchdog != running.watchdog),
+            ("cloud_init", *cloud_init != running.cloud_init),
+            ("tpm", *tpm != running.tpm),
             // Replicas can leave any QEMU, but join only one that was started for it.
-            ("copies", *copies > runs.copies && !runs.can_be_replicated()),
+            ("replicas", *replicas > running.replicas && !running.can_be_replicated()),
         ];
         let names = is_new.into_iter().filter(|(_, is_new)| *is_new);
-        self.later.extend(names.map(|(name, _)| name.to_owned()));
+        self.needs_restart.extend(names.map(|(name, _)| name.to_owned()));
     }
 }
 
@@ -238,11 +251,11 @@ mod tests {
 
     #[track_caller]
     fn check(change: impl FnOnce(&mut VmSpecFields), now: &[DeviceChange], later: &[&str]) {
-        let runs = VmSpec::new(spec()).unwrap();
-        let wanted = runs.edit(change).unwrap();
-        let found = Difference::between(&runs, &wanted);
+        let running = VmSpec::new(spec()).unwrap();
+        let desired = running.edit(change).unwrap();
+        let found = SpecDiff::between(&running, &desired);
         assert_eq!(
-            (found.now.as_slice(), found.later),
+            (found.live.as_slice(), found.needs_restart),
             (now, later.iter().map(ToString::to_string).collect())
         );
     }
@@ -289,10 +302,10 @@ mod tests {
             &["disks.data"],
         );
         let on_lan = |fields: &mut VmSpecFields| fields.nics[0].network = NicNetwork::Named(name("lan"));
-        let runs = VmSpec::new(spec()).unwrap().edit(on_lan).unwrap();
-        let wanted = runs.edit(|fields| fields.nics[0].bandwidth_mb = NonZeroU64::new(10));
-        let found = Difference::between(&runs, &wanted.unwrap());
-        assert_eq!(found.now, [DeviceChange::LimitNic(name("net0"))]);
+        let running = VmSpec::new(spec()).unwrap().edit(on_lan).unwrap();
+        let desired = running.edit(|fields| fields.nics[0].bandwidth_mb = NonZeroU64::new(10));
+        let found = SpecDiff::between(&running, &desired.unwrap());
+        assert_eq!(found.live, [DeviceChange::LimitNic(name("net0"))]);
         let ports = AllowedPorts::new("22").unwrap();
         check(
             |fields| fields.allowed_ports = Some(ports),
@@ -329,15 +342,15 @@ mod tests {
             image: Some(DiskLocation::File { path: path.into() }),
             ..Cdrom::empty(name(drive))
         };
-        let mut runs = spec();
-        runs.cdroms = vec![disc("cd0", "/a"), disc("cd1", "/b"), disc("cd2", "/c")];
-        let runs = VmSpec::new(runs).unwrap();
-        let wanted = runs
+        let mut running = spec();
+        running.cdroms = vec![disc("cd0", "/a"), disc("cd1", "/b"), disc("cd2", "/c")];
+        let running = VmSpec::new(running).unwrap();
+        let desired = running
             .edit(|fields| fields.cdroms = vec![disc("cd0", "/a"), Cdrom::empty(name("cd1")), disc("cd3", "/c")])
             .unwrap();
-        let found = Difference::between(&runs, &wanted);
-        assert_eq!(found.now, [DeviceChange::ChangeDisc(name("cd1"))]);
-        assert_eq!(found.later, ["cdroms.cd2", "cdroms.cd3"]);
+        let found = SpecDiff::between(&running, &desired);
+        assert_eq!(found.live, [DeviceChange::ChangeDisc(name("cd1"))]);
+        assert_eq!(found.needs_restart, ["cdroms.cd2", "cdroms.cd3"]);
     }
 
     #[test]

@@ -22,7 +22,7 @@
 //! other. Only a forced stop or delete may overtake what is in progress.
 
 use plasmavmc_types::{
-    Operation, OperationError, OperationId, OperationKind, OperationState, PowerWanted, Task, VmId, VmName, VmRecord,
+    DesiredPower, Operation, OperationError, OperationId, OperationKind, OperationState, Task, VmId, VmName, VmRecord,
     VmSpec, VmState,
 };
 
@@ -30,11 +30,11 @@ use crate::code::Code;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView, revision_of};
-use crate::vms::conditions::waits_for_room;
+use crate::vms::conditions::no_space_reason;
 use crate::vms::visible::VisibleVm;
 
 /// The most open operations that one VM may have. This limits clients that are stuck in a retry loop.
-const MOST_OPEN: usize = 100;
+const MAX_OPEN_OPERATIONS: usize = 100;
 
 /// The consequences of an accepted call, all written in one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,12 +55,12 @@ impl Admission {
         Operation {
             state: self.state.clone(),
             step: self.step.clone(),
-            ..Operation::new(id, Task::Lifecycle { vm, name, kind }, now_ms, patience_ms(kind))
+            ..Operation::new(id, Task::Lifecycle { vm, name, kind }, now_ms, default_timeout_ms(kind))
         }
     }
 
     /// Combines this with its operation in one transaction.
-    pub fn into_change(self, operation: Operation) -> Transaction {
+    pub fn into_transaction(self, operation: Operation) -> Transaction {
         let mut change = Transaction::new().create(operation);
         change.expects.extend(self.expects);
         match self.record {
@@ -101,13 +101,13 @@ impl From<Rejection> for OperationError {
 
 /// An entry of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    Goes,
+pub enum AdmissionVerdict {
+    Allowed,
     /// The call joins what is in progress already.
-    Joins,
-    IsSo(&'static str),
+    AlreadyInProgress,
+    AlreadyDone(&'static str),
     /// The operation waits until the VM's host sends heartbeats again.
-    Waits,
+    WaitsForHost,
     Refused(&'static str, &'static str),
 }
 
@@ -116,9 +116,9 @@ pub fn admit(
     kind: OperationKind,
     vm: &VmView,
     open: &[&Stored<Operation>],
-    shown: &VisibleVm,
+    visible: &VisibleVm,
 ) -> Result<Admission, Rejection> {
-    admit_with(kind, false, vm, open, shown)
+    admit_with(kind, false, vm, open, visible)
 }
 
 /// Whether the VM may be deleted now; with `force`, also if it runs.
@@ -126,9 +126,9 @@ pub fn admit_delete(
     force: bool,
     vm: &VmView,
     open: &[&Stored<Operation>],
-    shown: &VisibleVm,
+    visible: &VisibleVm,
 ) -> Result<Admission, Rejection> {
-    admit_with(OperationKind::Delete, force, vm, open, shown)
+    admit_with(OperationKind::Delete, force, vm, open, visible)
 }
 
 fn admit_with(
@@ -136,100 +136,101 @@ fn admit_with(
     force_delete: bool,
     vm: &VmView,
     open: &[&Stored<Operation>],
-    shown: &VisibleVm,
+    visible: &VisibleVm,
 ) -> Result<Admission, Rejection> {
     let Some(record) = &vm.record else {
-        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", "VM not found".to_owned()));
+        return Err(rejection(Code::NotFound, "VM_NOT_FOUND", "VM not found".to_owned()));
     };
     let name = &record.value.spec().name;
-    refuse_deleted(&record.value, open)?;
+    check_not_deleted(&record.value, open)?;
     if kind == OperationKind::Delete {
-        refuse_protected(record.value.spec())?;
+        check_deletion_protection(record.value.spec())?;
     }
-    refuse_conflict(kind, force_delete, name.as_str(), open)?;
-    let waits_for_room = vm
+    check_conflicts(kind, force_delete, name.as_str(), open)?;
+    let waits_for_space = vm
         .current_status()
-        .and_then(|status| waits_for_room(&status.value))
+        .and_then(|status| no_space_reason(&status.value))
         .is_some();
     let verdict = match kind {
-        OperationKind::Delete if !force_delete => delete_verdict(shown.state),
+        OperationKind::Delete if !force_delete => delete_verdict(visible.state),
         // The host must record this pause, or the VM would resume by itself.
-        OperationKind::Pause if waits_for_room && shown.state == VmState::Paused => Verdict::Goes,
-        kind => verdict(kind, shown.state),
+        OperationKind::Pause if waits_for_space && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
+        kind => verdict(kind, visible.state),
     };
     let (state, step) = match verdict {
-        Verdict::Refused(reason, what_to_do) => {
-            let message = format!("VM {name} is {}: {what_to_do}", shown.state);
-            return Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
+        AdmissionVerdict::Refused(reason, remedy) => {
+            let message = format!("VM {name} is {}: {remedy}", visible.state);
+            return Err(rejection(Code::FailedPrecondition, reason, message).with("vm", name));
         }
-        Verdict::IsSo(step) => (OperationState::Done, step.to_owned()),
+        AdmissionVerdict::AlreadyDone(step) => (OperationState::Done, step.to_owned()),
         // Its hosts follow the record of the migration. None of them takes the operation first.
-        Verdict::Goes if kind == OperationKind::Migrate => (OperationState::Running, String::new()),
-        Verdict::Goes => (OperationState::Pending, String::new()),
-        Verdict::Joins => (OperationState::Pending, shown.reason.clone()),
-        Verdict::Waits => (OperationState::Pending, format!("waiting: {}", shown.reason)),
+        AdmissionVerdict::Allowed if kind == OperationKind::Migrate => (OperationState::Running, String::new()),
+        AdmissionVerdict::Allowed => (OperationState::Pending, String::new()),
+        AdmissionVerdict::AlreadyInProgress => (OperationState::Pending, visible.reason.clone()),
+        AdmissionVerdict::WaitsForHost => (OperationState::Pending, format!("waiting: {}", visible.reason)),
     };
     Ok(Admission {
         record: next_record(kind, &record.value, verdict)?,
         state,
         step,
-        expects: foundations(record.value.id(), vm),
+        expects: expected_revisions(record.value.id(), vm),
     })
 }
 
 /// The table's entry for an operation on a VM in this state.
-pub fn verdict(kind: OperationKind, state: VmState) -> Verdict {
+pub fn verdict(kind: OperationKind, state: VmState) -> AdmissionVerdict {
     use OperationKind as Kind;
     use VmState as State;
-    const NOT_RUNNING: Verdict = Verdict::Refused("VM_NOT_RUNNING", "start it first");
-    const NOT_YET: Verdict = Verdict::Refused("VM_NOT_RUNNING", "wait until it is running");
-    const PAUSED: Verdict = Verdict::Refused("VM_PAUSED", "the guest cannot respond; resume it first, or use force");
+    const NOT_RUNNING: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "start it first");
+    const NOT_YET: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "wait until it is running");
+    const PAUSED: AdmissionVerdict =
+        AdmissionVerdict::Refused("VM_PAUSED", "the guest cannot respond; resume it first, or use force");
     match (kind, state) {
-        (Kind::Delete | Kind::Create, State::Unknown | State::Frozen) => Verdict::Waits,
-        (Kind::Delete | Kind::Create, _) => Verdict::Goes,
+        (Kind::Delete | Kind::Create, State::Unknown | State::Frozen) => AdmissionVerdict::WaitsForHost,
+        (Kind::Delete | Kind::Create, _) => AdmissionVerdict::Allowed,
         (Kind::Migrate, State::Unknown | State::Frozen) => {
-            Verdict::Refused("VM_UNKNOWN", "wait until its host is online")
+            AdmissionVerdict::Refused("VM_UNKNOWN", "wait until its host is online")
         }
-        (Kind::Migrate, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it first"),
-        (_, State::Unknown | State::Frozen) => Verdict::Waits,
-        (Kind::Stop { force: true }, State::Migrating) => Verdict::Goes,
-        (_, State::Migrating) => Verdict::Refused("VM_MIGRATING", "wait for the migration to finish"),
+        (Kind::Migrate, State::Paused) => AdmissionVerdict::Refused("VM_PAUSED", "resume it first"),
+        (_, State::Unknown | State::Frozen) => AdmissionVerdict::WaitsForHost,
+        (Kind::Stop { force: true }, State::Migrating) => AdmissionVerdict::Allowed,
+        (_, State::Migrating) => AdmissionVerdict::Refused("VM_MIGRATING", "wait for the migration to finish"),
 
-        (Kind::Start, State::Pending | State::Starting) => Verdict::Joins,
-        (Kind::Start, State::Running) => Verdict::IsSo("already running"),
-        (Kind::Start, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it"),
-        (Kind::Start, State::Stopping) => Verdict::Refused("VM_STOPPING", "wait until it is stopped"),
-        (Kind::Start, State::Stopped | State::Failed) => Verdict::Goes,
+        (Kind::Start, State::Pending | State::Starting) => AdmissionVerdict::AlreadyInProgress,
+        (Kind::Start, State::Running) => AdmissionVerdict::AlreadyDone("already running"),
+        (Kind::Start, State::Paused) => AdmissionVerdict::Refused("VM_PAUSED", "resume it"),
+        (Kind::Start, State::Stopping) => AdmissionVerdict::Refused("VM_STOPPING", "wait until it is stopped"),
+        (Kind::Start, State::Stopped | State::Failed) => AdmissionVerdict::Allowed,
 
-        (Kind::Stop { .. }, State::Pending) => Verdict::IsSo("not running; the VM stays stopped"),
-        (Kind::Stop { .. }, State::Stopped | State::Failed) => Verdict::IsSo("already stopped"),
+        (Kind::Stop { .. }, State::Pending) => AdmissionVerdict::AlreadyDone("not running; the VM stays stopped"),
+        (Kind::Stop { .. }, State::Stopped | State::Failed) => AdmissionVerdict::AlreadyDone("already stopped"),
         (Kind::Stop { force: false }, State::Paused) => PAUSED,
-        (Kind::Stop { .. }, _) => Verdict::Goes,
+        (Kind::Stop { .. }, _) => AdmissionVerdict::Allowed,
 
         (_, State::Pending | State::Stopped | State::Failed) => NOT_RUNNING,
-        (_, State::Stopping) => Verdict::Refused("VM_STOPPING", "wait until it is stopped, then start it"),
-        (Kind::Restart { force: true }, _) => Verdict::Goes,
+        (_, State::Stopping) => AdmissionVerdict::Refused("VM_STOPPING", "wait until it is stopped, then start it"),
+        (Kind::Restart { force: true }, _) => AdmissionVerdict::Allowed,
         (_, State::Starting) => NOT_YET,
         (Kind::Reboot | Kind::Restart { .. }, State::Paused) => PAUSED,
-        (Kind::Pause, State::Paused) => Verdict::IsSo("already paused"),
-        (Kind::Resume, State::Running) => Verdict::IsSo("already running"),
-        (_, State::Running | State::Paused) => Verdict::Goes,
+        (Kind::Pause, State::Paused) => AdmissionVerdict::AlreadyDone("already paused"),
+        (Kind::Resume, State::Running) => AdmissionVerdict::AlreadyDone("already running"),
+        (_, State::Running | State::Paused) => AdmissionVerdict::Allowed,
     }
 }
 
-fn delete_verdict(state: VmState) -> Verdict {
+fn delete_verdict(state: VmState) -> AdmissionVerdict {
     match state {
-        VmState::Pending | VmState::Stopped | VmState::Failed => Verdict::Goes,
-        VmState::Unknown => Verdict::Refused(
+        VmState::Pending | VmState::Stopped | VmState::Failed => AdmissionVerdict::Allowed,
+        VmState::Unknown => AdmissionVerdict::Refused(
             "VM_UNKNOWN",
             "it might still be running; wait until its host is online, or force-delete it, which \
              waits for the host to kill it",
         ),
-        _ => Verdict::Refused("VM_RUNNING", "stop it first, or force-delete it"),
+        _ => AdmissionVerdict::Refused("VM_RUNNING", "stop it first, or force-delete it"),
     }
 }
 
-pub(crate) fn refuse_deleted(record: &VmRecord, open: &[&Stored<Operation>]) -> Result<(), Rejection> {
+pub(crate) fn check_not_deleted(record: &VmRecord, open: &[&Stored<Operation>]) -> Result<(), Rejection> {
     if !record.is_deleted() {
         return Ok(());
     }
@@ -239,57 +240,57 @@ pub(crate) fn refuse_deleted(record: &VmRecord, open: &[&Stored<Operation>]) -> 
     let message = format!("VM {} is being deleted, which cannot be undone", record.spec().name);
     Err(Rejection {
         operation: deleting.map(|operation| operation.value.id),
-        ..refusal(Code::FailedPrecondition, "VM_DELETED", message)
+        ..rejection(Code::FailedPrecondition, "VM_DELETED", message)
     })
 }
 
 /// Refuses to delete a VM that its owner has protected.
-pub fn refuse_protected(spec: &VmSpec) -> Result<(), Rejection> {
-    if !spec.protected {
+pub fn check_deletion_protection(spec: &VmSpec) -> Result<(), Rejection> {
+    if !spec.deletion_protection {
         return Ok(());
     }
     let name = &spec.name;
     let message = format!("VM {name} has deletion protection: disable it first");
-    Err(refusal(Code::FailedPrecondition, "VM_PROTECTED", message).with("vm", name))
+    Err(rejection(Code::FailedPrecondition, "VM_PROTECTED", message).with("vm", name))
 }
 
-fn refuse_conflict(
+fn check_conflicts(
     kind: OperationKind,
     force_delete: bool,
     name: &str,
     open: &[&Stored<Operation>],
 ) -> Result<(), Rejection> {
-    let pulls_plug = kind == OperationKind::Stop { force: true } || (kind == OperationKind::Delete && force_delete);
-    if open.len() >= MOST_OPEN && !pulls_plug && kind != OperationKind::Delete {
+    let is_forced = kind == OperationKind::Stop { force: true } || (kind == OperationKind::Delete && force_delete);
+    if open.len() >= MAX_OPEN_OPERATIONS && !is_forced && kind != OperationKind::Delete {
         let message = format!(
-            "VM {name} has {} operations in progress (limit: {MOST_OPEN}): wait for them to finish",
+            "VM {name} has {} operations in progress (limit: {MAX_OPEN_OPERATIONS}): wait for them to finish",
             open.len()
         );
-        return Err(refusal(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
+        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
     }
-    let stands_in_the_way = |under_way: OperationKind| {
-        let is_overtaken = pulls_plug && under_way != kind;
-        (under_way.is_order() || under_way == OperationKind::Migrate) && !is_overtaken
+    let conflicts = |in_progress: OperationKind| {
+        let is_overtaken = is_forced && in_progress != kind;
+        (in_progress.is_host_command() || in_progress == OperationKind::Migrate) && !is_overtaken
     };
     let Some(other) = open
         .iter()
         .map(|operation| &operation.value)
-        .find(|other| other.is(stands_in_the_way))
+        .find(|other| other.has_action(conflicts))
     else {
         return Ok(());
     };
-    let (word, id) = (other.task.word(), other.id);
+    let (word, id) = (other.task.verb(), other.id);
     let message = format!(
         "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, \
          or force-stop the VM"
     );
     Err(Rejection {
         operation: Some(id),
-        ..refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+        ..rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
     })
 }
 
-pub fn refusal(code: Code, reason: &'static str, message: String) -> Rejection {
+pub fn rejection(code: Code, reason: &'static str, message: String) -> Rejection {
     Rejection {
         code,
         reason,
@@ -301,23 +302,29 @@ pub fn refusal(code: Code, reason: &'static str, message: String) -> Rejection {
 
 /// The new record, if the desired state changes now. For a running VM the host sets the power to off, once the guest
 /// agent has answered.
-fn next_record(kind: OperationKind, record: &VmRecord, verdict: Verdict) -> Result<Option<VmRecord>, Rejection> {
+fn next_record(
+    kind: OperationKind,
+    record: &VmRecord,
+    verdict: AdmissionVerdict,
+) -> Result<Option<VmRecord>, Rejection> {
     let next = match kind {
         OperationKind::Delete => record.delete(),
         // Also if it is wanted on already: a failed VM is tried again only with a new generation.
-        OperationKind::Start if verdict == Verdict::Goes || record.power() == PowerWanted::Off => {
-            record.with_power(PowerWanted::On)
+        OperationKind::Start if verdict == AdmissionVerdict::Allowed || record.power() == DesiredPower::Off => {
+            record.with_power(DesiredPower::On)
         }
-        OperationKind::Stop { .. } if matches!(verdict, Verdict::IsSo(_)) && record.power() == PowerWanted::On => {
-            record.with_power(PowerWanted::Off)
+        OperationKind::Stop { .. }
+            if matches!(verdict, AdmissionVerdict::AlreadyDone(_)) && record.power() == DesiredPower::On =>
+        {
+            record.with_power(DesiredPower::Off)
         }
         _ => return Ok(None),
     };
     next.map(Some)
-        .map_err(|invalid| refusal(Code::Internal, "VM_RECORD", invalid.to_string()))
+        .map_err(|invalid| rejection(Code::Internal, "VM_RECORD", invalid.to_string()))
 }
 
-fn foundations(id: VmId, vm: &VmView) -> Vec<(Key, u64)> {
+fn expected_revisions(id: VmId, vm: &VmView) -> Vec<(Key, u64)> {
     vec![
         (Key::VmRecord(id), revision_of(vm.record.as_ref())),
         (Key::Placement(id), revision_of(vm.placement.as_ref())),
@@ -326,7 +333,7 @@ fn foundations(id: VmId, vm: &VmView) -> Vec<(Key, u64)> {
 }
 
 /// The timeout of each kind of operation, unless the caller sets another one.
-pub const fn patience_ms(kind: OperationKind) -> u64 {
+pub const fn default_timeout_ms(kind: OperationKind) -> u64 {
     match kind {
         OperationKind::Create | OperationKind::Start | OperationKind::Delete => 300_000,
         OperationKind::Stop { force: false } | OperationKind::Reboot => 120_000,

@@ -3,8 +3,8 @@
 pub mod boot;
 pub mod conditions;
 pub mod devices;
+pub mod files;
 pub mod lifecycle;
-pub mod opened;
 pub mod ready;
 pub mod restart;
 pub mod visible;

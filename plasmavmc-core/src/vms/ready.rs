@@ -3,13 +3,15 @@
 use core::net::IpAddr;
 use std::num::NonZeroU16;
 
-use plasmavmc_types::{BridgeName, HostFacts, HostId, HostName, NetworkKind, Nic, NicNetwork, ReadyWhen, VmId, VmSpec};
+use plasmavmc_types::{
+    BridgeName, HostId, HostInfo, HostName, NetworkKind, Nic, NicNetwork, ReadyCondition, VmId, VmSpec,
+};
 
 use crate::view::ClusterView;
 
 /// How the host of a VM connects to one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Way {
+pub struct GuestRoute {
     pub addresses: Vec<IpAddr>,
     /// The guest itself reported the addresses, and could name any machine. So its host connects only through the
     /// bridge of the VM. `None`: the cluster chose the address.
@@ -18,44 +20,54 @@ pub struct Way {
 
 /// Why the host of a VM cannot connect to one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NoWay {
+pub enum GuestRouteError {
     /// The VM accepts connections only at other ports.
-    NotAllowed,
+    PortNotAllowed,
     /// The VM is connected directly to the network card of this host.
-    SharedCard(HostName),
+    SharedNic(HostName),
     /// The VM has no card in a network in which its host has an address.
-    NoCard,
+    NoReachableNic,
     /// The guest agent has reported no address yet.
     NoAddress,
 }
 
-pub fn way(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<Way, NoWay> {
-    let known = view.vms.get(&vm).ok_or(NoWay::NoCard)?;
-    let spec = known.record.as_ref().ok_or(NoWay::NoCard)?.value.spec();
+pub fn route(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRoute, GuestRouteError> {
+    let vm_view = view.vms.get(&vm).ok_or(GuestRouteError::NoReachableNic)?;
+    let spec = vm_view
+        .record
+        .as_ref()
+        .ok_or(GuestRouteError::NoReachableNic)?
+        .value
+        .spec();
     if !accepts(spec, port) {
-        return Err(NoWay::NotAllowed);
+        return Err(GuestRouteError::PortNotAllowed);
     }
     let nics = &spec.nics;
     if let Some(address) = nics.iter().find_map(|nic| nic.address) {
-        return Ok(Way {
+        return Ok(GuestRoute {
             addresses: vec![address.into()],
             bridge: None,
         });
     }
-    let host = known.placement.as_ref().ok_or(NoWay::NoCard)?.value.host;
+    let host = vm_view
+        .placement
+        .as_ref()
+        .ok_or(GuestRouteError::NoReachableNic)?
+        .value
+        .host;
     let Some(bridge) = nics.iter().find_map(|nic| bridge_of(view, host, nic)) else {
-        let shared = shares_its_card(view, host, vm).cloned();
-        return Err(shared.map_or(NoWay::NoCard, NoWay::SharedCard));
+        let shared = host_sharing_nic(view, host, vm).cloned();
+        return Err(shared.map_or(GuestRouteError::NoReachableNic, GuestRouteError::SharedNic));
     };
-    let status = known.current_status().into_iter();
+    let status = vm_view.current_status().into_iter();
     let addresses: Vec<IpAddr> = status
         .flat_map(|status| &status.value.guest.addresses)
         .copied()
         .collect();
     if addresses.is_empty() {
-        return Err(NoWay::NoAddress);
+        return Err(GuestRouteError::NoAddress);
     }
-    Ok(Way {
+    Ok(GuestRoute {
         addresses,
         bridge: Some(bridge),
     })
@@ -69,40 +81,42 @@ fn accepts(spec: &VmSpec, port: NonZeroU16) -> bool {
 }
 
 /// What a running VM lacks until it is ready.
-pub fn lacks(view: &ClusterView, vm: VmId, when: &ReadyWhen) -> String {
+pub fn not_ready_reason(view: &ClusterView, vm: VmId, when: &ReadyCondition) -> String {
     let name = view.vm_name(vm);
     let port = match when {
-        ReadyWhen::Port(port) => port,
-        ReadyWhen::Script(_) => return format!("the readiness script of VM {name}, which has not succeeded yet"),
+        ReadyCondition::Port(port) => port,
+        ReadyCondition::Script(_) => return format!("the readiness script of VM {name}, which has not succeeded yet"),
     };
     let instead = format!("set ready_when of VM {name} to a script instead");
-    let why = match way(view, vm, *port) {
+    let why = match route(view, vm, *port) {
         Ok(_) => "which is not accepting connections yet".to_owned(),
-        Err(NoWay::NotAllowed) => "which is not an allowed port of this VM".to_owned(),
-        Err(NoWay::NoAddress) => "whose guest agent has not reported an address yet".to_owned(),
-        Err(NoWay::SharedCard(host)) => {
+        Err(GuestRouteError::PortNotAllowed) => "which is not an allowed port of this VM".to_owned(),
+        Err(GuestRouteError::NoAddress) => "whose guest agent has not reported an address yet".to_owned(),
+        Err(GuestRouteError::SharedNic(host)) => {
             format!(
                 "which {host} cannot reach, because the VM shares the network card of that host \
                  ({instead})"
             )
         }
-        Err(NoWay::NoCard) => format!("which has no network card that its host can reach ({instead})"),
+        Err(GuestRouteError::NoReachableNic) => {
+            format!("which has no network card that its host can reach ({instead})")
+        }
     };
     format!("port {port} of VM {name}, {why}")
 }
 
 /// The name of this host, if a VM is connected directly to its network card. Then they do not reach each other.
-pub fn shares_its_card(view: &ClusterView, host: HostId, vm: VmId) -> Option<&HostName> {
-    let (name, facts) = facts_of(view, host)?;
+pub fn host_sharing_nic(view: &ClusterView, host: HostId, vm: VmId) -> Option<&HostName> {
+    let (name, facts) = host_facts(view, host)?;
     let mut nics = view.vms.get(&vm)?.record.as_ref()?.value.spec().nics.iter();
     let is_direct = nics.any(|nic| match &nic.network {
-        NicNetwork::Named(network) => view.card_for(name, facts, network).is_some(),
+        NicNetwork::Named(network) => view.direct_uplink(name, facts, network).is_some(),
         NicNetwork::Bridge(_) | NicNetwork::User => false,
     });
     is_direct.then_some(name)
 }
 
-fn facts_of(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostFacts)> {
+fn host_facts(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostInfo)> {
     let host = view.hosts.get(&host)?;
     let (record, heartbeat) = (host.record.as_ref()?, host.heartbeat.as_ref()?);
     Some((record.value.name(), &heartbeat.value.facts))
@@ -110,7 +124,7 @@ fn facts_of(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostFacts)>
 
 /// The bridge of a network card, if the host may have an address there.
 fn bridge_of(view: &ClusterView, host: HostId, nic: &Nic) -> Option<BridgeName> {
-    let (name, facts) = facts_of(view, host)?;
+    let (name, facts) = host_facts(view, host)?;
     let bridge = match &nic.network {
         NicNetwork::Bridge(bridge) => bridge,
         NicNetwork::Named(network) => match &view.networks.get(network)?.value.kind {
@@ -125,7 +139,7 @@ fn bridge_of(view: &ClusterView, host: HostId, nic: &Nic) -> Option<BridgeName> 
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{AllowedPorts, CardName, Lan, MacAddress, ObservedState, ShortName};
+    use plasmavmc_types::{AllowedPorts, InterfaceName, Lan, MacAddress, ObservedState, ShortName};
 
     use super::*;
     use crate::samples::{Cluster, process, vm_id};
@@ -146,7 +160,7 @@ mod tests {
         };
         let with_bridge = Cluster::default().with_host(1, |fields| {
             fields.facts.bridges = vec![bridge("br0")];
-            fields.facts.uplink = Some(CardName::new("eth0").unwrap());
+            fields.facts.uplink = Some(InterfaceName::new("eth0").unwrap());
         });
         with_bridge
             .with_network("lan", "br0")
@@ -161,14 +175,14 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(cluster: &Cluster, found: Result<(&str, Option<&str>), NoWay>, says: &str) {
-        let expected = found.map(|(address, through)| Way {
+    fn check(cluster: &Cluster, found: Result<(&str, Option<&str>), GuestRouteError>, says: &str) {
+        let expected = found.map(|(address, through)| GuestRoute {
             addresses: vec![address.parse().unwrap()],
             bridge: through.map(bridge),
         });
         let port = NonZeroU16::new(5432).unwrap();
-        assert_eq!(way(&cluster.view, vm_id(1), port), expected);
-        let told = lacks(&cluster.view, vm_id(1), &ReadyWhen::Port(port));
+        assert_eq!(route(&cluster.view, vm_id(1), port), expected);
+        let told = not_ready_reason(&cluster.view, vm_id(1), &ReadyCondition::Port(port));
         assert!(
             told.starts_with("port 5432 of VM vm1, ") && told.contains(says),
             "{told}"
@@ -185,7 +199,7 @@ mod tests {
             let spec = record.spec().edit(|fields| fields.allowed_ports = Some(ports));
             record.with_spec(spec.unwrap()).unwrap()
         });
-        check(&only_ssh, Err(NoWay::NotAllowed), "not an allowed port");
+        check(&only_ssh, Err(GuestRouteError::PortNotAllowed), "not an allowed port");
         let reported = &["192.168.1.7"];
         for network in [lan("lan"), NicNetwork::Bridge(bridge("br0"))] {
             let found = Ok(("192.168.1.7", Some("br0")));
@@ -196,9 +210,13 @@ mod tests {
             );
         }
         let silent = running(lan("lan"), None, &[]);
-        check(&silent, Err(NoWay::NoAddress), "has not reported an address yet");
+        check(
+            &silent,
+            Err(GuestRouteError::NoAddress),
+            "has not reported an address yet",
+        );
         let user = running(NicNetwork::User, None, reported);
-        check(&user, Err(NoWay::NoCard), "to a script");
+        check(&user, Err(GuestRouteError::NoReachableNic), "to a script");
     }
 
     #[test]
@@ -212,6 +230,6 @@ mod tests {
             vlan: None,
         });
         let host = HostName::new("h1").unwrap();
-        check(&cluster, Err(NoWay::SharedCard(host)), "which h1 cannot reach");
+        check(&cluster, Err(GuestRouteError::SharedNic(host)), "which h1 cannot reach");
     }
 }

@@ -6,13 +6,13 @@
 //! Must never: show a VM as running without a recent report.
 
 use plasmavmc_types::{
-    AgentHealth, HostId, HostMode, ObservedState, Operation, OperationKind, PowerWanted, SessionState, VmId, VmName,
+    AgentHealth, DesiredPower, HostId, HostMode, ObservedState, Operation, OperationKind, SessionState, VmId, VmName,
     VmState,
 };
 
 use crate::terms;
-use crate::view::{ClusterView, Heard, HostView, Stored, VmView};
-use crate::vms::conditions::waits_for_room;
+use crate::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
+use crate::vms::conditions::no_space_reason;
 
 /// A VM as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,20 +25,20 @@ pub struct VisibleVm {
     /// The name of that host; its id if it is no longer known by name.
     pub host_name: String,
     /// How long ago the last heartbeat of that host arrived.
-    pub last_heard_ms: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
     /// The state that the host reported last, however old, if it belongs to the current placement.
     pub reported: Option<VmState>,
     pub agent: AgentHealth,
 }
 
 impl VisibleVm {
-    fn nowhere(state: VmState, reason: String) -> Self {
+    fn unplaced(state: VmState, reason: String) -> Self {
         Self {
             state,
             reason,
             host: None,
             host_name: String::new(),
-            last_heard_ms: None,
+            heartbeat_age_ms: None,
             reported: None,
             agent: AgentHealth::NotAsked,
         }
@@ -68,23 +68,23 @@ pub struct VisibleHost {
     pub state: HostState,
     pub mode: HostMode,
     /// Its operator has announced that it is switched off, which may have happened already.
-    pub departs: bool,
+    pub is_shutdown_planned: bool,
     /// Why it is in this state, if there is a reason to show; otherwise empty.
     pub reason: String,
-    pub last_heard_ms: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
 }
 
-pub fn vm(view: &ClusterView, heard: &Heard, id: VmId) -> VisibleVm {
+pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> VisibleVm {
     let Some(vm) = view.vms.get(&id) else {
-        return VisibleVm::nowhere(VmState::Unknown, format!("VM {id} not found"));
+        return VisibleVm::unplaced(VmState::Unknown, format!("VM {id} not found"));
     };
     let Some(placement) = &vm.placement else {
-        return VisibleVm::nowhere(unplaced_state(vm), waiting_reason(view, id, vm));
+        return VisibleVm::unplaced(unplaced_state(vm), waiting_reason(view, id, vm));
     };
     let host = placement.value.host;
     let current = vm.current_status().map(|status| &status.value);
     let host_name = view.host_name(host);
-    let shown_host = self::host(view, heard, host);
+    let visible_host = self::host(view, heartbeat_ages, host);
     let (state, reason) = match current {
         Some(status) => (status.state.vm_state(), reported_reason(vm, status)),
         None => (
@@ -92,53 +92,53 @@ pub fn vm(view: &ClusterView, heard: &Heard, id: VmId) -> VisibleVm {
             format!("placed on {host_name}, waiting for the host"),
         ),
     };
-    let (state, reason) = match shown_host.state {
+    let (state, reason) = match visible_host.state {
         HostState::Alive => (state, reason),
-        _ if has_lost_host(view, vm) => (unplaced_state(vm), waiting_reason(view, id, vm)),
+        _ if is_host_removed(view, vm) => (unplaced_state(vm), waiting_reason(view, id, vm)),
         // Nothing of it can run anywhere, whatever happened to the host.
-        _ if runs_nowhere(vm) => (state, reason),
-        _ => (VmState::Unknown, unknown_reason(view, vm, &host_name, &shown_host)),
+        _ if is_confirmed_stopped(vm) => (state, reason),
+        _ => (VmState::Unknown, unknown_reason(view, vm, &host_name, &visible_host)),
     };
     VisibleVm {
         state,
         reason,
         host: Some(host),
         host_name,
-        last_heard_ms: shown_host.last_heard_ms,
+        heartbeat_age_ms: visible_host.heartbeat_age_ms,
         reported: current.map(|status| status.state.vm_state()),
         agent: current.map_or(AgentHealth::NotAsked, |status| status.agent),
     }
 }
 
-pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> VisibleHost {
-    let known = view.hosts.get(&id);
-    let mode = known
+pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> VisibleHost {
+    let host_view = view.hosts.get(&id);
+    let mode = host_view
         .and_then(|host| host.record.as_ref())
         .map_or(HostMode::Maintenance, |record| record.value.mode());
-    let last_heard_ms = heard.ago_ms.get(&id).copied();
-    let (state, reason) = match known {
+    let heartbeat_age_ms = heartbeat_ages.age_ms.get(&id).copied();
+    let (state, reason) = match host_view {
         None => (HostState::Silent, "not in the cluster".to_owned()),
         Some(host) if host.is_witness() => (HostState::Witness, WITNESS.to_owned()),
-        Some(host) => liveness(view, host, last_heard_ms),
+        Some(host) => liveness(view, host, heartbeat_age_ms),
     };
     VisibleHost {
         state,
         mode,
-        departs: known.is_some_and(|host| host.departure().is_some()),
+        is_shutdown_planned: host_view.is_some_and(|host| host.departure().is_some()),
         reason,
-        last_heard_ms,
+        heartbeat_age_ms,
     }
 }
 
 impl VisibleHost {
     /// Whether it is absent on purpose, so that no alarm is needed.
-    pub fn is_away(&self) -> bool {
+    pub fn is_planned_offline(&self) -> bool {
         let is_absent = matches!(self.state, HostState::Silent | HostState::Fenced);
-        is_absent && (self.departs || self.mode == HostMode::Maintenance)
+        is_absent && (self.is_shutdown_planned || self.mode == HostMode::Maintenance)
     }
 }
 
-fn liveness(view: &ClusterView, host: &HostView, last_heard_ms: Option<u64>) -> (HostState, String) {
+fn liveness(view: &ClusterView, host: &HostView, heartbeat_age_ms: Option<u64>) -> (HostState, String) {
     let Some(session) = &host.session else {
         return (HostState::New, "has not come online yet".to_owned());
     };
@@ -150,9 +150,9 @@ fn liveness(view: &ClusterView, host: &HostView, last_heard_ms: Option<u64>) -> 
     if !session.value.is_open() {
         return (HostState::Fenced, "offline (fenced)".to_owned());
     }
-    match last_heard_ms {
-        Some(ago_ms) if ago_ms < terms::patience_ms(view, host) => (HostState::Alive, String::new()),
-        Some(ago_ms) => (HostState::Silent, format!("last seen {} ago", seconds(ago_ms))),
+    match heartbeat_age_ms {
+        Some(ago_ms) if ago_ms < terms::fence_timeout_ms(view, host) => (HostState::Alive, String::new()),
+        Some(ago_ms) => (HostState::Silent, format!("last seen {} ago", format_duration(ago_ms))),
         None => (HostState::Silent, "no heartbeat received by this server yet".to_owned()),
     }
 }
@@ -172,7 +172,7 @@ impl ClusterView {
 }
 
 /// Formats a duration for people. All messages use this.
-pub fn seconds(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
         10_000..600_000 => format!("{} s", ms / 1000),
@@ -180,13 +180,13 @@ pub fn seconds(ms: u64) -> String {
     }
 }
 
-fn is_wanted_on(vm: &VmView) -> bool {
+fn is_desired_on(vm: &VmView) -> bool {
     let record = vm.record.as_ref();
-    record.is_some_and(|record| record.value.power() == plasmavmc_types::PowerWanted::On)
+    record.is_some_and(|record| record.value.power() == plasmavmc_types::DesiredPower::On)
 }
 
 fn unplaced_state(vm: &VmView) -> VmState {
-    if is_wanted_on(vm) {
+    if is_desired_on(vm) {
         VmState::Pending
     } else {
         VmState::Stopped
@@ -194,29 +194,29 @@ fn unplaced_state(vm: &VmView) -> VmState {
 }
 
 /// Whether the VM's host has reported that no process of it is left, and has not claimed it since.
-pub fn runs_nowhere(vm: &VmView) -> bool {
+pub fn is_confirmed_stopped(vm: &VmView) -> bool {
     let Some(status) = vm.current_status() else {
         return false;
     };
-    let is_over = matches!(
+    let has_stopped = matches!(
         status.value.state,
         ObservedState::Stopped | ObservedState::Failed { .. }
     );
-    is_over && status.value.process.is_none()
+    has_stopped && status.value.process.is_none()
 }
 
 /// Whether the VM is wanted off, and no process of it is left.
 pub fn is_off(vm: &VmView) -> bool {
-    let is_wanted = vm
+    let should_run = vm
         .record
         .as_ref()
-        .is_some_and(|record| record.value.power() == PowerWanted::On);
-    !is_wanted && (vm.current_status().is_none() || runs_nowhere(vm))
+        .is_some_and(|record| record.value.power() == DesiredPower::On);
+    !should_run && (vm.current_status().is_none() || is_confirmed_stopped(vm))
 }
 
 /// Whether the VM's host was removed from the cluster. That happens only to a host without VMs, or to one that its
 /// operator has declared permanently off. In both cases nothing of this VM runs there.
-pub fn has_lost_host(view: &ClusterView, vm: &VmView) -> bool {
+pub fn is_host_removed(view: &ClusterView, vm: &VmView) -> bool {
     let Some(placement) = &vm.placement else {
         return false;
     };
@@ -244,18 +244,18 @@ fn unclaimed_state(vm: &VmView) -> VmState {
 
 /// Why a VM is not placed or not running yet, as the controller noted it.
 fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
-    if !is_wanted_on(vm) {
+    if !is_desired_on(vm) {
         return "not started yet".to_owned();
     }
     if let Some(step) = starting_step(view, id) {
         return step;
     }
-    let noted = view
+    let last_decision = view
         .decisions
         .values()
         .rev()
         .find(|decision| decision.value.vm == Some(id));
-    match noted {
+    match last_decision {
         Some(decision) if decision.value.kind == crate::values::WAIT => decision.value.text.clone(),
         _ => "not placed yet".to_owned(),
     }
@@ -265,7 +265,7 @@ fn starting_step(view: &ClusterView, id: VmId) -> Option<String> {
     let starts = |operation: &&Stored<Operation>| {
         let operation = &operation.value;
         operation.vm() == Some(id)
-            && !operation.is_ended()
+            && !operation.is_finished()
             && matches!(operation.action(), Some(OperationKind::Create | OperationKind::Start))
     };
     let found = view.operations.values().find(starts)?;
@@ -274,8 +274,8 @@ fn starting_step(view: &ClusterView, id: VmId) -> Option<String> {
 
 fn reported_reason(vm: &VmView, status: &plasmavmc_types::VmStatus) -> String {
     match &status.state {
-        ObservedState::Failed { reason } => vm.name().map_or(reason.clone(), |name| after_failure(reason, name)),
-        ObservedState::Paused { cause } => waits_for_room(status).unwrap_or(pause_reason(*cause)).to_owned(),
+        ObservedState::Failed { reason } => vm.name().map_or(reason.clone(), |name| failure_message(reason, name)),
+        ObservedState::Paused { cause } => no_space_reason(status).unwrap_or(pause_reason(*cause)).to_owned(),
         _ => {
             let texts = status.conditions.iter().map(|condition| condition.text.as_str());
             texts.collect::<Vec<_>>().join("; ")
@@ -284,14 +284,14 @@ fn reported_reason(vm: &VmView, status: &plasmavmc_types::VmStatus) -> String {
 }
 
 /// The reason for a failed start, and what to do about it. The VM keeps its name.
-pub(crate) fn after_failure(reason: &str, name: &VmName) -> String {
+pub(crate) fn failure_message(reason: &str, name: &VmName) -> String {
     format!("{reason}; update or start VM {name} to try again, or delete it")
 }
 
 fn pause_reason(cause: plasmavmc_types::PauseCause) -> &'static str {
     use plasmavmc_types::PauseCause as Cause;
     match cause {
-        Cause::Asked => "paused on request",
+        Cause::Requested => "paused on request",
         Cause::Suspended => "the guest is suspended",
         Cause::IoError => "disk I/O error: repair the storage, then resume the VM",
         Cause::GuestPanicked => "guest kernel panic: reset the VM",
@@ -305,28 +305,30 @@ fn pause_reason(cause: plasmavmc_types::PauseCause) -> &'static str {
 fn unknown_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: &VisibleHost) -> String {
     let mut text = format!("host {host_name}: {}", host.reason);
     if host.state == HostState::Silent
-        && let Some(ago_ms) = host.last_heard_ms
+        && let Some(ago_ms) = host.heartbeat_age_ms
     {
-        text = format!("host {host_name} last seen {} ago", seconds(ago_ms));
+        text = format!("host {host_name} last seen {} ago", format_duration(ago_ms));
     }
     let Some(status) = vm.current_status() else {
         return text;
     };
     let placed_on = vm.placement.as_ref().and_then(|at| view.hosts.get(&at.value.host));
-    let lease_ms = placed_on.map_or(view.timings().freeze_after_ms, |known| terms::lease_ms(view, known));
-    let freezes = status.value.leased && host.last_heard_ms.is_none_or(|ago| ago >= lease_ms);
+    let lease_ms = placed_on.map_or(view.timings().freeze_after_ms, |host_view| {
+        terms::lease_ms(view, host_view)
+    });
+    let freezes = status.value.leased && host.heartbeat_age_ms.is_none_or(|ago| ago >= lease_ms);
     let runs = matches!(status.value.state, ObservedState::Running | ObservedState::Starting);
-    let then = status.value.state.vm_state();
+    let last_state = status.value.state.vm_state();
     if freezes && runs {
-        format!("{text}; last known state: {then}, now probably frozen")
+        format!("{text}; last known state: {last_state}, now probably frozen")
     } else {
-        format!("{text}; last known state: {then}")
+        format!("{text}; last known state: {last_state}")
     }
 }
 
 /// The memory of the QEMU that a VM may have now. Its specification may ask for less by now.
 pub fn running_memory_mb(vm: &VmView) -> u64 {
-    let status = vm.current_status().filter(|_| !runs_nowhere(vm));
+    let status = vm.current_status().filter(|_| !is_confirmed_stopped(vm));
     status.and_then(|status| status.value.memory_mb).unwrap_or(0)
 }
 

@@ -14,15 +14,15 @@ use crate::view::{ClusterView, Stored, VmView};
 
 /// Who has a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Owner<'a> {
+pub enum VolumeOwner<'a> {
     /// It is this disk of a VM, or will be once the VM has taken it over.
     Disk { vm: &'a VmName, disk: &'a ShortName },
     /// It is no disk: it holds the UEFI variables of this VM.
     UefiVars(&'a VmName),
     /// The VM is being deleted, and its host may still remove the volume.
-    Leaving(&'a VmName),
+    Deleting(&'a VmName),
     /// It was a disk of this VM, and was removed from it.
-    Removed(&'a VmName),
+    Detached(&'a VmName),
     /// Its VM was deleted, and its disks were kept.
     Kept(&'a KeptDisks),
     /// The cluster does not know the VM that it was created for.
@@ -30,7 +30,7 @@ pub enum Owner<'a> {
 }
 
 /// Who has the volume that was created for this VM.
-pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -> Owner<'a> {
+pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -> VolumeOwner<'a> {
     let location = DiskLocation::Volume {
         pool: volume.pool.clone(),
         volume: volume.volume.clone(),
@@ -38,17 +38,17 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
     let creator = view.vms.get(&created_for).and_then(|vm| vm.record.as_ref());
     if let Some(record) = creator {
         let vm = &record.value.spec().name;
-        return match device_with(record.value.spec(), &location) {
-            _ if record.value.is_deleted() => Owner::Leaving(vm),
-            _ if volume.is_uefi_vars() => Owner::UefiVars(vm),
-            Some(disk) => Owner::Disk { vm, disk },
-            None => Owner::Removed(vm),
+        return match device_using(record.value.spec(), &location) {
+            _ if record.value.is_deleted() => VolumeOwner::Deleting(vm),
+            _ if volume.is_uefi_vars() => VolumeOwner::UefiVars(vm),
+            Some(disk) => VolumeOwner::Disk { vm, disk },
+            None => VolumeOwner::Detached(vm),
         };
     }
-    let takes_over = |heir: &'a VmView| {
-        let record = heir.record.as_ref().filter(|record| !record.value.is_deleted())?;
+    let takes_over = |new_owner: &'a VmView| {
+        let record = new_owner.record.as_ref().filter(|record| !record.value.is_deleted())?;
         // Once it has the volume, the file has its id. What is left under the old one is a replica.
-        if heir
+        if new_owner
             .status
             .as_ref()
             .is_some_and(|status| status.value.volumes.contains(volume))
@@ -58,19 +58,19 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
         let spec = record.value.spec();
         let mut disks = spec.disks.iter();
         let disk = disks.find(|disk| disk.kept_from == Some(created_for) && disk.location == location)?;
-        Some(Owner::Disk {
+        Some(VolumeOwner::Disk {
             vm: &spec.name,
             disk: &disk.name,
         })
     };
     let kept = view.kept_disks.get(&created_for);
-    let kept = kept.map_or(Owner::Unknown, |kept| Owner::Kept(&kept.value));
+    let kept = kept.map_or(VolumeOwner::Unknown, |kept| VolumeOwner::Kept(&kept.value));
     view.vms.values().find_map(takes_over).unwrap_or(kept)
 }
 
 /// The host that has the kept volume which this disk asks for. Another one may have an older replica of it. `None`: any
 /// host may try.
-pub fn kept_on(view: &ClusterView, disk: &Disk) -> Option<HostId> {
+pub fn kept_volume_host(view: &ClusterView, disk: &Disk) -> Option<HostId> {
     let host = view.kept_disks.get(&disk.kept_from?)?.value.host?;
     view.hosts.get(&host)?.record.as_ref().map(|_| host)
 }
@@ -100,7 +100,7 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
     let is_open = |id| {
         view.operations
             .get(&id)
-            .is_some_and(|operation| !operation.value.is_ended())
+            .is_some_and(|operation| !operation.value.is_finished())
     };
     let dropped = view
         .dropped_images
@@ -111,7 +111,7 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
 }
 
 /// The disk or CD-ROM drive of a VM for which QEMU opens this image.
-fn device_with<'a>(spec: &'a VmSpec, image: &DiskLocation) -> Option<&'a ShortName> {
+fn device_using<'a>(spec: &'a VmSpec, image: &DiskLocation) -> Option<&'a ShortName> {
     let disk = spec
         .disks
         .iter()
@@ -171,12 +171,12 @@ mod tests {
     fn check(cluster: &Cluster, expected: &str) {
         let owner = owner_of(&cluster.view, &root().own_volume().unwrap(), vm_id(1));
         let found = match owner {
-            Owner::Disk { vm, disk } => format!("{disk} of {vm}"),
-            Owner::UefiVars(vm) => format!("UEFI variables of {vm}"),
-            Owner::Leaving(vm) => format!("leaves with {vm}"),
-            Owner::Removed(vm) => format!("removed from {vm}"),
-            Owner::Kept(kept) => format!("kept of {}", kept.vm_name),
-            Owner::Unknown => "unknown".to_owned(),
+            VolumeOwner::Disk { vm, disk } => format!("{disk} of {vm}"),
+            VolumeOwner::UefiVars(vm) => format!("UEFI variables of {vm}"),
+            VolumeOwner::Deleting(vm) => format!("leaves with {vm}"),
+            VolumeOwner::Detached(vm) => format!("removed from {vm}"),
+            VolumeOwner::Kept(kept) => format!("kept of {}", kept.vm_name),
+            VolumeOwner::Unknown => "unknown".to_owned(),
         };
         assert_eq!(found, expected);
     }
@@ -209,15 +209,15 @@ mod tests {
         gone.view.put(Entry::KeptDisks(vm_id(1), kept), 1);
         check(&gone, "kept of vm1");
         assert!(is_gone(&gone.view, vm_id(1)) && !is_gone(&gone.view, vm_id(2)));
-        let heir = gone.with_vm_of(3, |fields| {
+        let new_owner = gone.with_vm_of(3, |fields| {
             fields.disks = vec![Disk {
                 kept_from: Some(vm_id(1)),
                 ..root()
             }];
         });
-        check(&heir, "disk0 of vm3");
-        assert!(!is_gone(&heir.view, vm_id(1)));
-        check(&heir.change(3, |record| record.delete().unwrap()), "kept of vm1");
+        check(&new_owner, "disk0 of vm3");
+        assert!(!is_gone(&new_owner.view, vm_id(1)));
+        check(&new_owner.change(3, |record| record.delete().unwrap()), "kept of vm1");
     }
 
     #[test]

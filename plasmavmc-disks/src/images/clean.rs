@@ -16,26 +16,26 @@ use plasmavmc_types::ShortName;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Images, PARTIAL};
-use crate::pools::storage::Place;
+use super::{ImageManager, PARTIAL_PREFIX};
+use crate::pools::storage::StorageLocation;
 
 /// How often to look for what a crash left behind.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 /// A VM that is being created may need an image that was dropped a moment ago. By then it has a record.
-const CREATED_WITHIN: Duration = Duration::from_secs(3);
+const CREATION_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// An interrupted download may be continued for this long.
-const KEEP_PARTIAL: Duration = Duration::from_secs(24 * 3600);
+const PARTIAL_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-impl Images {
-    pub(super) async fn keep_clean(self) {
+impl ImageManager {
+    pub(super) async fn run_cleaner(self) {
         tokio::select! {
             () = self.0.stop.cancelled() => {}
-            () = self.clean_regularly() => {}
+            () = self.cleanup_loop() => {}
         }
     }
 
-    async fn clean_regularly(&self) {
-        let mut every = interval(LOOK_EVERY);
+    async fn cleanup_loop(&self) {
+        let mut every = interval(CLEANUP_INTERVAL);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut unused = BTreeSet::new();
         // The pools whose problem was logged.
@@ -43,25 +43,25 @@ impl Images {
         loop {
             tokio::select! {
                 _ = every.tick() => {}
-                () = self.others_are_unused(&unused) => {}
+                () = self.wait_for_unused_change(&unused) => {}
             }
             unused = self.unused();
             if !unused.is_empty() {
-                sleep(CREATED_WITHIN).await;
+                sleep(CREATION_GRACE_PERIOD).await;
             }
-            let _naming = self.0.files.lock().await;
+            let _naming = self.0.publish_lock.lock().await;
             // None is removed if this host does not know the latest records.
             let removable = match unused.is_empty() || self.0.store.catch_up().await.is_err() {
                 true => BTreeSet::new(),
                 false => &unused & &self.unused(),
             };
-            for (_, place) in self.0.pools.places() {
-                match self.clean(&place, removable.clone()).await {
+            for (_, location) in self.0.pools.locations() {
+                match self.clean(&location, removable.clone()).await {
                     Ok(()) => {
-                        known.remove(&place.name);
+                        known.remove(&location.name);
                     }
-                    Err(error) if known.insert(place.name.clone()) => {
-                        tracing::warn!(place = %place.name, %error, "failed to remove unused images");
+                    Err(error) if known.insert(location.name.clone()) => {
+                        tracing::warn!(place = %location.name, %error, "failed to remove unused images");
                     }
                     Err(_) => {}
                 }
@@ -70,7 +70,7 @@ impl Images {
     }
 
     /// Returns when other images are unused than these.
-    async fn others_are_unused(&self, known: &BTreeSet<ShortName>) {
+    async fn wait_for_unused_change(&self, known: &BTreeSet<ShortName>) {
         let mut revision = self.0.cache.revision();
         while self.unused() == *known {
             // The cache ends with the server.
@@ -85,34 +85,34 @@ impl Images {
     }
 
     /// Cleans one pool, unless it is missing or its storage does not answer.
-    async fn clean(&self, place: &Place, unused: BTreeSet<ShortName>) -> io::Result<()> {
-        let Ok(Some(_)) = self.0.storage.space(place).await else {
+    async fn clean(&self, location: &StorageLocation, unused: BTreeSet<ShortName>) -> io::Result<()> {
+        let Ok(Some(_)) = self.0.storage.space(location).await else {
             return Ok(());
         };
         // A thread that hung with its storage must not go on later: what was unused may be in use by then.
-        let is_late = CancellationToken::new();
-        let _ends = is_late.clone().drop_guard();
-        let directory = place.directory.clone();
-        let cleans = tokio::task::spawn_blocking(move || clean(&directory, &unused, &is_late));
+        let cancel = CancellationToken::new();
+        let _ends = cancel.clone().drop_guard();
+        let directory = location.directory.clone();
+        let cleans = tokio::task::spawn_blocking(move || clean(&directory, &unused, &cancel));
         tokio::select! {
-            _ = self.0.storage.falls_silent(std::slice::from_ref(place)) => Ok(()),
+            _ = self.0.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
             cleaned = cleans => cleaned?,
         }
     }
 }
 
 /// Accesses a pool, so it may hang with its storage.
-fn clean(directory: &Path, unused: &BTreeSet<ShortName>, is_late: &CancellationToken) -> io::Result<()> {
+fn clean(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationToken) -> io::Result<()> {
     remove_leftovers(directory)?;
     let mut files: Vec<PathBuf> = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        if !entry.file_name().to_string_lossy().starts_with(PARTIAL) {
+        if !entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX) {
             files.push(entry.path());
             continue;
         }
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        if age().is_some_and(|age| age > KEEP_PARTIAL) {
+        if age().is_some_and(|age| age > PARTIAL_RETENTION) {
             remove(&entry.path())?;
         }
     }
@@ -136,7 +136,7 @@ fn clean(directory: &Path, unused: &BTreeSet<ShortName>, is_late: &CancellationT
     }
     let is_base = |image: &PathBuf| name_of(image).is_some_and(|name| bases.contains(&name));
     for image in dropped.iter().filter(|image| !is_base(image)) {
-        if is_late.is_cancelled() {
+        if cancel.is_cancelled() {
             break;
         }
         failpoint::CLEAN.around_blocking(|| remove(image))?;
@@ -182,8 +182,8 @@ mod tests {
         let late = CancellationToken::new();
         late.cancel();
         let is_there = |name: &str| path(name).exists();
-        for (is_late, left) in [(late, [true; 3]), (CancellationToken::new(), [true, false, true])] {
-            clean(pool.path(), &unused, &is_late).unwrap();
+        for (cancel, left) in [(late, [true; 3]), (CancellationToken::new(), [true, false, true])] {
+            clean(pool.path(), &unused, &cancel).unwrap();
             assert_eq!(["image-a", "image-b", "image-c"].map(is_there), left);
         }
         std::fs::remove_file(path("web-root.7f3c")).unwrap();

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use plasmavmc_kvm::images::protect;
+use plasmavmc_kvm::images::write_protect;
 use plasmavmc_proto::node::{FetchImageRequest, FetchImageResponse};
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{failpoint, peers, task};
 use plasmavmc_types::{Address, HostId, ImageDigest, ImageName, OperationId, PoolName, Progress, ShortName};
 use tokio::io::AsyncWriteExt;
@@ -21,24 +21,24 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::Images;
+use super::ImageManager;
 
 /// A copy over a fast network may be done before anybody has to wait.
-const SOON: Duration = Duration::from_secs(2);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const INITIAL_WAIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Another host that sends nothing for this long has gone.
-const SILENCE: Duration = Duration::from_secs(30);
-const PIECE_BYTES: usize = 256 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_BYTES: usize = 256 << 10;
 /// The names of all images begin with this: see [`ImageDigest::volume`].
-const IMAGE: &str = plasmavmc_types::ImageDigest::VOLUME_PREFIX;
+const IMAGE_PREFIX: &str = plasmavmc_types::ImageDigest::VOLUME_PREFIX;
 /// How many pieces may be on their way.
-const QUEUE: usize = 8;
+const QUEUE_CAPACITY: usize = 8;
 
 /// Why a VM has to wait for an image.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CopyError {
+pub enum ImageCopyError {
     #[error("copying {image} from host {host}: {}", percent(*.progress))]
-    UnderWay {
+    InProgress {
         image: String,
         host: String,
         progress: Progress,
@@ -48,7 +48,7 @@ pub enum CopyError {
          Cancel operation {job} to start the VM now",
         percent(*.progress)
     )]
-    Read {
+    CreatingImage {
         image: ImageName,
         job: OperationId,
         progress: Progress,
@@ -57,7 +57,7 @@ pub enum CopyError {
         "{image} is not available from any reachable host: {why}. Start the host that has the \
          image, or pull it again"
     )]
-    Nowhere { image: String, why: String },
+    Unavailable { image: String, why: String },
     #[error("{0}")]
     Busy(&'static str),
 }
@@ -70,20 +70,20 @@ fn percent(progress: Progress) -> String {
 }
 
 /// The copies that run, each with its state.
-pub(super) type Copies = Mutex<BTreeMap<PathBuf, watch::Receiver<State>>>;
+pub(super) type ImageTransfers = Mutex<BTreeMap<PathBuf, watch::Receiver<ImageTransferState>>>;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct State {
+pub(super) struct ImageTransferState {
     host: String,
     progress: Progress,
     /// Set at the end.
     outcome: Option<Result<(), String>>,
 }
 
-impl Images {
+impl ImageManager {
     /// Sees that the file of an image is in a pool. If it is not, it is copied from another host. The caller may drop
     /// this future and ask again; the copy goes on.
-    pub async fn provide(&self, pool: &PoolName, volume: &ShortName) -> Result<(), CopyError> {
+    pub async fn ensure(&self, pool: &PoolName, volume: &ShortName) -> Result<(), ImageCopyError> {
         let Some(directory) = self.0.pools.directory(pool) else {
             // The caller reports this with the field's name.
             return Ok(());
@@ -92,29 +92,29 @@ impl Images {
         if tokio::fs::try_exists(&path).await.unwrap_or(true) {
             return Ok(());
         }
-        let mut state = self.join(pool, volume, &path);
+        let mut state = self.join_or_start(pool, volume, &path);
         // If it takes longer, the state says how far it is.
-        let _ = timeout(SOON, state.wait_for(|state| state.outcome.is_some())).await;
-        let State {
+        let _ = timeout(INITIAL_WAIT, state.wait_for(|state| state.outcome.is_some())).await;
+        let ImageTransferState {
             host,
             progress,
             outcome,
         } = state.borrow().clone();
-        let image = self.name_of(volume);
+        let image = self.display_name(volume);
         match outcome {
             Some(Ok(())) => Ok(()),
-            Some(Err(why)) => Err(CopyError::Nowhere { image, why }),
-            None => Err(CopyError::UnderWay { image, host, progress }),
+            Some(Err(why)) => Err(ImageCopyError::Unavailable { image, why }),
+            None => Err(ImageCopyError::InProgress { image, host, progress }),
         }
     }
 
     /// The copy to this path, started if it does not run.
-    fn join(&self, pool: &PoolName, volume: &ShortName, path: &Path) -> watch::Receiver<State> {
-        let mut copies = self.0.copies.lock();
+    fn join_or_start(&self, pool: &PoolName, volume: &ShortName, path: &Path) -> watch::Receiver<ImageTransferState> {
+        let mut copies = self.0.transfers.lock();
         if let Some(running) = copies.get(path) {
             return running.clone();
         }
-        let (sender, state) = watch::channel(State::default());
+        let (sender, state) = watch::channel(ImageTransferState::default());
         copies.insert(path.to_owned(), state.clone());
         let (images, pool, volume, path) = (self.clone(), pool.clone(), volume.clone(), path.to_owned());
         self.0.tasks.spawn(task::boxed(async move {
@@ -122,13 +122,13 @@ impl Images {
                 () = images.0.stop.cancelled() => Err("the server is shutting down".to_owned()),
                 copied = images.copy(&pool, &volume, &path, &sender) => copied,
             };
-            images.0.copies.lock().remove(&path);
+            images.0.transfers.lock().remove(&path);
             sender.send_modify(|state| state.outcome = Some(outcome));
         }));
         state
     }
 
-    fn name_of(&self, volume: &ShortName) -> String {
+    fn display_name(&self, volume: &ShortName) -> String {
         let name = self.0.cache.read(|view| {
             let mut images = view.images.values();
             let image = images.find(|image| image.value.digest.volume() == *volume)?;
@@ -142,9 +142,9 @@ impl Images {
         pool: &PoolName,
         volume: &ShortName,
         path: &Path,
-        state: &watch::Sender<State>,
+        state: &watch::Sender<ImageTransferState>,
     ) -> Result<(), String> {
-        let (_, room_bytes) = self.room(pool).await.map_err(|error| chain(&error))?;
+        let (_, available_bytes) = self.available_space(pool).await.map_err(|error| error_chain(&error))?;
         let mut hosts: Vec<(HostId, String, Address)> = self.0.cache.read(|view| {
             let hosts = peers::hosts(view);
             let hosts = hosts.map(|(id, name, address)| (id, name.to_string(), address.clone()));
@@ -152,7 +152,7 @@ impl Images {
         });
         // Another pool of this host may have it.
         hosts.sort_by_key(|(id, ..)| *id != self.0.host);
-        let partial = path.with_file_name(self.partial(volume.as_str()));
+        let partial = path.with_file_name(self.partial_name(volume.as_str()));
         let mut problems = Vec::new();
         for (_, host, address) in hosts {
             state.send_modify(|state| {
@@ -160,13 +160,13 @@ impl Images {
                 state.progress = Progress::default();
             });
             let copied = match self.fetch(&address, volume).await {
-                Ok(pieces) => write(pieces, volume, &partial, room_bytes, state).await,
+                Ok(chunks) => write(chunks, volume, &partial, available_bytes, state).await,
                 Err(problem) => Err(problem),
             };
             let named = match copied {
                 Ok(()) => {
                     let named = failpoint::COPY.around(tokio::fs::rename(&partial, path)).await;
-                    named.map_err(|error| unwritten(path, error))
+                    named.map_err(|error| write_error(path, error))
                 }
                 Err(problem) => Err(problem),
             };
@@ -184,17 +184,17 @@ impl Images {
     pub async fn send(&self, volume: &str) -> Result<mpsc::Receiver<Result<FetchImageResponse, Status>>, Status> {
         let volume = ShortName::new(volume)
             .ok()
-            .filter(|volume| volume.as_str().starts_with(IMAGE));
+            .filter(|volume| volume.as_str().starts_with(IMAGE_PREFIX));
         let opened = match volume {
             Some(volume) => self.open(&volume).await,
             None => None,
         };
         let (mut file, file_bytes) = opened.ok_or_else(|| Status::not_found("image not found"))?;
-        let (sender, pieces) = mpsc::channel(QUEUE);
+        let (sender, chunks) = mpsc::channel(QUEUE_CAPACITY);
         spawn_blocking(move || {
-            let mut buffer = vec![0; PIECE_BYTES];
+            let mut buffer = vec![0; CHUNK_BYTES];
             loop {
-                let piece = match file.read(&mut buffer) {
+                let chunk = match file.read(&mut buffer) {
                     Ok(0) => return,
                     Ok(read) => Ok(FetchImageResponse {
                         file_bytes,
@@ -202,14 +202,14 @@ impl Images {
                     }),
                     Err(error) => Err(Status::data_loss(error.to_string())),
                 };
-                let is_last = piece.is_err();
+                let is_last = chunk.is_err();
                 // An error means that the other host has disconnected.
-                if sender.blocking_send(piece).is_err() || is_last {
+                if sender.blocking_send(chunk).is_err() || is_last {
                     return;
                 }
             }
         });
-        Ok(pieces)
+        Ok(chunks)
     }
 
     /// Asks another host for the file of an image.
@@ -217,25 +217,31 @@ impl Images {
         let request = FetchImageRequest {
             volume: volume.to_string(),
         };
-        let asked = peers::ask(&self.0.tls, address, ANSWERS_WITHIN, |mut server| async move {
+        let response = peers::call(&self.0.tls, address, RESPONSE_TIMEOUT, |mut server| async move {
             server.fetch_image(request).await
         });
-        asked.await.map_err(|status| status.message().to_owned())
+        response.await.map_err(|status| status.message().to_owned())
     }
 
     /// The file of an image in one of this host's pools, with its size.
     async fn open(&self, volume: &ShortName) -> Option<(File, u64)> {
-        for (_, place) in self.0.pools.places() {
-            if self.0.storage.answers(std::slice::from_ref(&place)).await.is_err() {
+        for (_, location) in self.0.pools.locations() {
+            if self
+                .0
+                .storage
+                .check_responsive(std::slice::from_ref(&location))
+                .await
+                .is_err()
+            {
                 continue;
             }
-            let path = place.directory.join(volume.as_str());
+            let path = location.directory.join(volume.as_str());
             let opens = spawn_blocking(move || {
                 let file = File::open(path).ok()?;
                 let bytes = file.metadata().ok()?.len();
                 Some((file, bytes))
             });
-            if let Ok(Ok(Some(found))) = timeout(ANSWERS_WITHIN, opens).await {
+            if let Ok(Ok(Some(found))) = timeout(RESPONSE_TIMEOUT, opens).await {
                 return Some(found);
             }
         }
@@ -245,23 +251,23 @@ impl Images {
 
 /// Writes what another host sends, and checks that it is the image.
 async fn write(
-    mut pieces: Streaming<FetchImageResponse>,
+    mut chunks: Streaming<FetchImageResponse>,
     volume: &ShortName,
     partial: &Path,
-    room_bytes: u64,
-    state: &watch::Sender<State>,
+    available_bytes: u64,
+    state: &watch::Sender<ImageTransferState>,
 ) -> Result<(), String> {
-    let failed = |error| unwritten(partial, error);
+    let failed = |error| write_error(partial, error);
     let mut file = tokio::fs::File::create(partial).await.map_err(failed)?;
     let mut hash = blake3::Hasher::new();
     loop {
-        let piece = timeout(SILENCE, pieces.message()).await;
-        let piece = piece.map_err(|_| "the transfer stalled".to_owned())?;
-        let Some(FetchImageResponse { file_bytes, data }) = piece.map_err(|status| status.message().to_owned())? else {
+        let chunk = timeout(IDLE_TIMEOUT, chunks.message()).await;
+        let chunk = chunk.map_err(|_| "the transfer stalled".to_owned())?;
+        let Some(FetchImageResponse { file_bytes, data }) = chunk.map_err(|status| status.message().to_owned())? else {
             break;
         };
-        if file_bytes > room_bytes {
-            let (needed, room) = (file_bytes >> 20, room_bytes >> 20);
+        if file_bytes > available_bytes {
+            let (needed, room) = (file_bytes >> 20, available_bytes >> 20);
             return Err(format!(
                 "the image requires {needed} MiB, but only {room} MiB are available: free some \
                  space first"
@@ -278,12 +284,12 @@ async fn write(
     file.flush().await.map_err(failed)?;
     file.sync_all().await.map_err(failed)?;
     match ImageDigest::new(*hash.finalize().as_bytes()).volume() == *volume {
-        true => protect(partial).await.map_err(failed),
+        true => write_protect(partial).await.map_err(failed),
         false => Err("the received image is corrupt".to_owned()),
     }
 }
 
-fn unwritten(file: &Path, error: io::Error) -> String {
+fn write_error(file: &Path, error: io::Error) -> String {
     format!("cannot write {}: {error}", file.display())
 }
 
@@ -293,7 +299,7 @@ mod tests {
 
     #[test]
     fn the_progress_is_told_in_percent() {
-        let error = |done_bytes, total_bytes| CopyError::UnderWay {
+        let error = |done_bytes, total_bytes| ImageCopyError::InProgress {
             image: "image debian-12".to_owned(),
             host: "h2".to_owned(),
             progress: Progress {

@@ -27,18 +27,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::pools::Pools;
-use crate::pools::storage::Storage;
+use crate::pools::storage::StorageMonitor;
 use plasmavmc_store::{Cache, task};
 
-pub use copy::CopyError;
-pub use pull::{Download, Pull, PullError, Source};
+pub use copy::ImageCopyError;
+pub use pull::{Download, ImagePull, PullError, PullSource};
 
 /// Files under construction have this prefix, which no image and no volume has.
-const PARTIAL: &str = ".download-";
+const PARTIAL_PREFIX: &str = ".download-";
 
 /// The images of this host. Clones share everything.
 #[derive(Debug, Clone)]
-pub struct Images(Arc<Inner>);
+pub struct ImageManager(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -46,28 +46,28 @@ struct Inner {
     store: Store,
     cache: Cache,
     pools: Arc<Pools>,
-    storage: Storage,
+    storage: StorageMonitor,
     qemu_img: PathBuf,
     catalogue: Catalogue,
     tls: Arc<ClientConfig>,
-    copies: copy::Copies,
+    transfers: copy::ImageTransfers,
     /// The images that this process downloads.
     pulling: watch::Sender<BTreeSet<ImageName>>,
     /// Held while an image gets its name in a pool and its record, and while dropped ones are removed: an image that is
     /// pulled again must not be removed at the same time.
-    files: Arc<Mutex<()>>,
+    publish_lock: Arc<Mutex<()>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 /// What the images of a host need.
 #[derive(Debug)]
-pub struct Parts {
+pub struct ImageManagerDeps {
     pub host: HostId,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
     pub pools: Arc<Pools>,
-    pub storage: Storage,
+    pub storage: StorageMonitor,
     pub qemu_img: PathBuf,
     pub catalogue: Catalogue,
     /// For connections to other servers.
@@ -75,25 +75,25 @@ pub struct Parts {
     pub stop: CancellationToken,
 }
 
-impl Images {
-    pub fn start(parts: Parts) -> Self {
+impl ImageManager {
+    pub fn start(deps: ImageManagerDeps) -> Self {
         let tasks = TaskTracker::new();
         let images = Self(Arc::new(Inner {
-            host: parts.host,
-            store: Store::new(parts.kv, parts.cache.clone()),
-            cache: parts.cache,
-            pools: parts.pools,
-            storage: parts.storage,
-            qemu_img: parts.qemu_img,
-            catalogue: parts.catalogue,
-            tls: parts.tls,
-            copies: copy::Copies::default(),
+            host: deps.host,
+            store: Store::new(deps.kv, deps.cache.clone()),
+            cache: deps.cache,
+            pools: deps.pools,
+            storage: deps.storage,
+            qemu_img: deps.qemu_img,
+            catalogue: deps.catalogue,
+            tls: deps.tls,
+            transfers: copy::ImageTransfers::default(),
             pulling: Default::default(),
-            files: Arc::default(),
+            publish_lock: Arc::default(),
             tasks: tasks.clone(),
-            stop: parts.stop,
+            stop: deps.stop,
         }));
-        tasks.spawn(task::boxed(images.clone().keep_clean()));
+        tasks.spawn(task::boxed(images.clone().run_cleaner()));
         images
     }
 
@@ -106,13 +106,13 @@ impl Images {
     }
 
     /// Waits for everything that runs. It ends soon after the host agent was told to stop.
-    pub async fn ended(&self) {
+    pub async fn wait_stopped(&self) {
         self.0.tasks.close();
         self.0.tasks.wait().await;
     }
 
     /// The name of a file under construction in a pool. Two hosts that share a pool have different ones.
-    fn partial(&self, name: &str) -> String {
-        format!("{PARTIAL}{name}-{}", self.0.host)
+    fn partial_name(&self, name: &str) -> String {
+        format!("{PARTIAL_PREFIX}{name}-{}", self.0.host)
     }
 }

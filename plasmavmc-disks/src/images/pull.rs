@@ -8,16 +8,16 @@ use std::time::Duration;
 use futures::TryFutureExt;
 use plasmavmc_api::ApiError;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::images::Original;
+use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{announce_image, drop_image};
-use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::fetch;
 use plasmavmc_storage::fetch::{Checksum, FetchError};
-use plasmavmc_storage::import::{Converted, ImportError, Imported, Pool, SourceFormat, import};
-use plasmavmc_store::chain::chain;
+use plasmavmc_storage::import::{ConvertedImage, ImportError, ImportedImage, SourceFormat, TargetPool, import};
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Key, Reporter, Running, StoreError, Transaction, failpoint};
+use plasmavmc_store::{Key, ProgressReporter, RunningOperation, StoreError, Transaction, failpoint};
 use plasmavmc_types::{Image, ImageDigest, ImageName, OperationError, PoolName, Progress, Task, UserName};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
@@ -26,55 +26,55 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::Images;
+use super::ImageManager;
 use crate::pools::identity::PoolError;
-use crate::pools::storage::Silence;
+use crate::pools::storage::StorageUnresponsive;
 
 /// How often a download checks the free space of its pool.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An upload checks the free space of its pool after so many bytes.
-const CHECK_ROOM_BYTES: u64 = 4 << 20;
+const SPACE_CHECK_BYTES: u64 = 4 << 20;
 /// Free space that a pull leaves in a pool.
 pub(super) const KEEP_FREE_BYTES: u64 = 1 << 30;
 
 /// An image to get.
 #[derive(Debug)]
-pub struct Pull {
+pub struct ImagePull {
     pub image: ImageName,
     pub pool: PoolName,
-    pub source: Source,
+    pub source: PullSource,
     pub format: SourceFormat,
     pub user: Option<UserName>,
     /// Whether an image of this name gives way that came from somewhere else.
     pub replaces: bool,
 }
 
-impl Pull {
+impl ImagePull {
     pub fn task(&self) -> Task {
         let (image, source, pool) = (self.image.clone(), self.source.text().to_owned(), self.pool.clone());
         match &self.source {
-            Source::Disk { original, .. } => Task::CreateImage {
+            PullSource::Disk { original, .. } => Task::CreateImage {
                 image,
                 source,
                 pool,
                 vm: original.vm,
             },
-            Source::Url(_) | Source::Sent { .. } => Task::PullImage { image, source, pool },
+            PullSource::Url(_) | PullSource::Uploaded { .. } => Task::PullImage { image, source, pool },
         }
     }
 
     /// Refuses to replace an image unasked. The same content is no replacement: a client may repeat its call. From the
     /// same address, it is a newer version.
-    fn refuse_other(&self, view: &ClusterView, digest: ImageDigest) -> Result<(), PullError> {
-        let is_newer = |known: &Image| matches!(&self.source, Source::Url(from) if from.url == known.source);
-        let gives_way = |known: &Image| self.replaces || known.digest == digest || is_newer(known);
+    fn check_may_replace(&self, view: &ClusterView, digest: ImageDigest) -> Result<(), PullError> {
+        let is_newer = |existing: &Image| matches!(&self.source, PullSource::Url(from) if from.url == existing.source);
+        let is_replaceable = |existing: &Image| self.replaces || existing.digest == digest || is_newer(existing);
         match view.images.get(&self.image) {
-            Some(known) if !gives_way(&known.value) => Err(PullError::Taken(self.image.clone())),
+            Some(existing) if !is_replaceable(&existing.value) => Err(PullError::NameTaken(self.image.clone())),
             _ => Ok(()),
         }
     }
 
-    pub(super) fn image(&self, imported: Imported, published: String) -> Image {
+    pub(super) fn image(&self, imported: ImportedImage, published: String) -> Image {
         Image {
             name: self.image.clone(),
             digest: imported.digest,
@@ -90,16 +90,16 @@ impl Pull {
 }
 
 #[derive(Debug)]
-pub enum Source {
+pub enum PullSource {
     Url(Download),
     /// A file that a client has sent.
-    Sent {
-        file: Received,
+    Uploaded {
+        file: UploadedFile,
         from: String,
     },
     /// A disk of a VM, on this host.
     Disk {
-        original: Box<Original>,
+        original: Box<SourceDisk>,
         from: String,
     },
 }
@@ -113,11 +113,11 @@ pub struct Download {
     pub checksum: Option<Checksum>,
 }
 
-impl Source {
+impl PullSource {
     fn text(&self) -> &str {
         match self {
             Self::Url(download) => &download.url,
-            Self::Sent { from, .. } | Self::Disk { from, .. } => from,
+            Self::Uploaded { from, .. } | Self::Disk { from, .. } => from,
         }
     }
 }
@@ -132,17 +132,17 @@ pub enum PullError {
         "image {0} is already being pulled or created: wait for that operation to finish, or \
          cancel it"
     )]
-    UnderWay(ImageName),
+    InProgress(ImageName),
     #[error("a different image named {0} already exists: choose another name, or replace the image")]
-    Taken(ImageName),
+    NameTaken(ImageName),
     #[error("{0}: try again when the storage responds, or specify another pool")]
-    Silent(#[from] Silence),
+    Unresponsive(#[from] StorageUnresponsive),
     #[error(transparent)]
     Fetch(#[from] FetchError),
     #[error(transparent)]
     Import(#[from] ImportError),
     #[error(transparent)]
-    Disk(#[from] Refused),
+    Disk(#[from] PreflightError),
     #[error("cannot write the file to {}", path.display())]
     File { path: PathBuf, source: std::io::Error },
     #[error("received {found} bytes, expected {expected}: upload the file again")]
@@ -163,21 +163,21 @@ impl PullError {
             Self::Fetch(_) => (Code::Unavailable, "NOT_DOWNLOADED"),
             Self::Import(_) => (Code::FailedPrecondition, "IMAGE_REFUSED"),
             Self::Disk(_) => (Code::FailedPrecondition, "DISK_NOT_READ"),
-            Self::Taken(_) => (Code::FailedPrecondition, "IMAGE_NAME_TAKEN"),
+            Self::NameTaken(_) => (Code::FailedPrecondition, "IMAGE_NAME_TAKEN"),
             _ => (Code::Aborted, "NOT_PULLED"),
         };
-        code.error(reason, chain(self))
+        code.error(reason, error_chain(self))
     }
 }
 
 /// The right to write the partial file of an image. The thread of a cancelled download keeps it until it has ended.
-struct Turn {
-    images: Images,
+struct DownloadLock {
+    images: ImageManager,
     image: ImageName,
 }
 
-impl Turn {
-    async fn take(images: &Images, image: &ImageName) -> Self {
+impl DownloadLock {
+    async fn acquire(images: &ImageManager, image: &ImageName) -> Self {
         let mut changes = images.0.pulling.subscribe();
         while !images
             .0
@@ -193,7 +193,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for DownloadLock {
     fn drop(&mut self) {
         self.images
             .0
@@ -204,9 +204,9 @@ impl Drop for Turn {
 
 /// A file that a client has sent, in the pool where it will be imported. Dropping it removes the file.
 #[derive(Debug)]
-pub struct Received(PathBuf);
+pub struct UploadedFile(PathBuf);
 
-impl Drop for Received {
+impl Drop for UploadedFile {
     fn drop(&mut self) {
         // If this fails, the cleaner removes it later.
         let _ = std::fs::remove_file(&self.0);
@@ -215,10 +215,10 @@ impl Drop for Received {
 
 /// A file that a client is sending.
 #[derive(Debug)]
-pub struct Upload {
-    images: Images,
+pub struct ImageUpload {
+    images: ImageManager,
     pool: PoolName,
-    received: Received,
+    received: UploadedFile,
     file: tokio::fs::File,
     bytes: u64,
     announced_bytes: u64,
@@ -226,7 +226,7 @@ pub struct Upload {
     sha256: Option<Checksum>,
 }
 
-impl Upload {
+impl ImageUpload {
     pub async fn write(&mut self, data: Vec<u8>) -> Result<(), PullError> {
         let before = self.bytes;
         self.bytes += data.len() as u64;
@@ -234,11 +234,11 @@ impl Upload {
             return Err(self.wrong_size());
         }
         // Guests and other uploads take space meanwhile.
-        if (before == 0 || before / CHECK_ROOM_BYTES != self.bytes / CHECK_ROOM_BYTES)
-            && let (pool, room_bytes) = self.images.room(&self.pool).await?
-            && room_bytes < self.announced_bytes - before
+        if (before == 0 || before / SPACE_CHECK_BYTES != self.bytes / SPACE_CHECK_BYTES)
+            && let (pool, available_bytes) = self.images.available_space(&self.pool).await?
+            && available_bytes < self.announced_bytes - before
         {
-            return Err(ImportError::NoRoom { pool }.into());
+            return Err(ImportError::NoSpace { pool }.into());
         }
         if self.sha256.is_some() {
             self.hash.update(&data);
@@ -248,13 +248,13 @@ impl Upload {
     }
 
     /// Checks that the file is complete, and the one that was meant.
-    pub async fn finish(mut self) -> Result<Received, PullError> {
+    pub async fn finish(mut self) -> Result<UploadedFile, PullError> {
         let flushed = self.file.flush().await;
         flushed.map_err(|source| file_error(&self.received.0, source))?;
         if self.bytes != self.announced_bytes {
             return Err(self.wrong_size());
         }
-        let found = Checksum::of_hash(&self.hash.finalize());
+        let found = Checksum::from_hash(&self.hash.finalize());
         match self.sha256.filter(|expected| *expected != found) {
             None => Ok(self.received),
             Some(expected) => Err(PullError::Checksum { expected, found }),
@@ -272,27 +272,27 @@ pub(super) fn file_error(path: &Path, source: std::io::Error) -> PullError {
     PullError::File { path, source }
 }
 
-impl Images {
+impl ImageManager {
     /// Opens a file for a client to send.
-    pub async fn receive(
+    pub async fn begin_upload(
         &self,
         pool: &PoolName,
         announced_bytes: u64,
         sha256: Option<Checksum>,
-    ) -> Result<Upload, PullError> {
-        let (directory, room_bytes) = self.room(pool).await?;
-        let path = directory.join(self.partial(&format!("upload-{}", Uuid::new_v4())));
-        if announced_bytes > room_bytes {
+    ) -> Result<ImageUpload, PullError> {
+        let (directory, available_bytes) = self.available_space(pool).await?;
+        let path = directory.join(self.partial_name(&format!("upload-{}", Uuid::new_v4())));
+        if announced_bytes > available_bytes {
             let found = std::io::Error::from(std::io::ErrorKind::StorageFull);
             return Err(file_error(&path, found));
         }
         let mut options = tokio::fs::OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(0o600).open(&path).await;
         let file = opened.map_err(|source| file_error(&path, source))?;
-        Ok(Upload {
+        Ok(ImageUpload {
             images: self.clone(),
             pool: pool.clone(),
-            received: Received(path),
+            received: UploadedFile(path),
             file,
             bytes: 0,
             announced_bytes,
@@ -302,26 +302,26 @@ impl Images {
     }
 
     /// Carries out the operation that was stored for a pull.
-    pub async fn run(self, running: Running, pull: Pull) {
+    pub async fn run(self, running: RunningOperation, pull: ImagePull) {
         let work = self.pull(&running, &pull).map_err(|error| error.to_operation_error());
         // The record of the operation has the outcome.
         let _ = running.run(work).await;
     }
 
-    async fn pull(&self, running: &Running, pull: &Pull) -> Result<String, PullError> {
+    async fn pull(&self, running: &RunningOperation, pull: &ImagePull) -> Result<String, PullError> {
         let (path, published) = match &pull.source {
-            Source::Sent { file, .. } => (file.0.clone(), String::new()),
-            Source::Disk { original, .. } => return self.read_disk(running, pull, original).await,
-            Source::Url(wanted) => self.obtain(pull, wanted.clone(), &running.reporter).await?,
+            PullSource::Uploaded { file, .. } => (file.0.clone(), String::new()),
+            PullSource::Disk { original, .. } => return self.create_from_disk(running, pull, original).await,
+            PullSource::Url(request) => self.download_to_pool(pull, request.clone(), &running.reporter).await?,
         };
         running.reporter.step("verifying and converting", 0);
-        let naming = self.0.files.lock().await;
-        let (directory, _) = self.room(&pull.pool).await?;
-        let pool = Pool {
+        let naming = self.0.publish_lock.lock().await;
+        let (directory, _) = self.available_space(&pull.pool).await?;
+        let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,
         };
-        let advance = |progress| advance(&running.reporter, progress);
+        let advance = |progress| report_progress(&running.reporter, progress);
         let converted = import(&self.0.qemu_img, &path, pull.format, pool, advance).await?;
         // The source is not needed any more. If this fails, the cleaner removes it later.
         let _ = tokio::fs::remove_file(&path).await;
@@ -331,15 +331,15 @@ impl Images {
     /// Gives a converted image its name in the pool, and writes its record together with the end of the operation.
     pub(super) async fn publish(
         &self,
-        running: &Running,
-        pull: &Pull,
-        converted: Converted,
+        running: &RunningOperation,
+        pull: &ImagePull,
+        converted: ConvertedImage,
         published: String,
         _naming: MutexGuard<'_, ()>,
     ) -> Result<String, PullError> {
         let digest = converted.digest();
         let announce = |view: &ClusterView| {
-            pull.refuse_other(view, digest)?;
+            pull.check_may_replace(view, digest)?;
             Ok(announce_image(view, digest, running.id, wall_ms()))
         };
         running.commit::<PullError>(announce).await?;
@@ -352,19 +352,24 @@ impl Images {
     }
 
     /// Downloads a file into the pool. Returns its path, and the publisher's checksum.
-    async fn obtain(&self, pull: &Pull, wanted: Download, report: &Reporter) -> Result<(PathBuf, String), PullError> {
+    async fn download_to_pool(
+        &self,
+        pull: &ImagePull,
+        request: Download,
+        report: &ProgressReporter,
+    ) -> Result<(PathBuf, String), PullError> {
         report.step("downloading", 0);
-        let turn = Turn::take(self, &pull.image).await;
-        let (directory, room_bytes) = self.room(&pull.pool).await?;
-        let path = directory.join(self.partial(pull.image.as_str()));
+        let lock = DownloadLock::acquire(self, &pull.image).await;
+        let (directory, available_bytes) = self.available_space(&pull.pool).await?;
+        let path = directory.join(self.partial_name(pull.image.as_str()));
         // An earlier download may have left a part, which takes no more room.
         let part = tokio::fs::metadata(&path).await;
-        let max_bytes = room_bytes + part.map_or(0, |part| part.len());
+        let max_bytes = available_bytes + part.map_or(0, |part| part.len());
         tokio::select! {
-            downloaded = download(wanted, path.clone(), max_bytes, report.clone(), turn) => {
+            downloaded = download(request, path.clone(), max_bytes, report.clone(), lock) => {
                 Ok((path, downloaded?))
             }
-            full = self.runs_full(&pull.pool) => {
+            full = self.wait_until_full(&pull.pool) => {
                 // If this fails, the cleaner removes it later.
                 let _ = tokio::fs::remove_file(&path).await;
                 Err(full)
@@ -373,81 +378,88 @@ impl Images {
     }
 
     /// Returns when the guests need the space of a pool that is left.
-    async fn runs_full(&self, pool: &PoolName) -> PullError {
+    async fn wait_until_full(&self, pool: &PoolName) -> PullError {
         loop {
-            sleep(ROOM_CHECK_INTERVAL).await;
-            if let Ok((pool, 0)) = self.room(pool).await {
-                return ImportError::NoRoom { pool }.into();
+            sleep(SPACE_CHECK_INTERVAL).await;
+            if let Ok((pool, 0)) = self.available_space(pool).await {
+                return ImportError::NoSpace { pool }.into();
             }
         }
     }
 
     /// The directory of a pool, and how much an image may take there.
-    pub(super) async fn room(&self, pool: &PoolName) -> Result<(PathBuf, u64), PullError> {
+    pub(super) async fn available_space(&self, pool: &PoolName) -> Result<(PathBuf, u64), PullError> {
         let no_pool = || PullError::NoPool(pool.clone());
-        let place = self.0.pools.place_of(pool).ok_or_else(no_pool)?;
-        let space = self.0.storage.space(&place).await?.ok_or_else(no_pool)?;
+        let location = self.0.pools.location(pool).ok_or_else(no_pool)?;
+        let space = self.0.storage.space(&location).await?.ok_or_else(no_pool)?;
         // Without its file system, the directory is an empty one on another disk.
         let (pools, name) = (Arc::clone(&self.0.pools), pool.clone());
-        let settles = tokio::task::spawn_blocking(move || pools.settle(&name));
+        let settles = tokio::task::spawn_blocking(move || pools.ensure_id(&name));
         tokio::select! {
-            silence = self.0.storage.falls_silent(std::slice::from_ref(&place)) => return Err(silence.into()),
-            settled = settles => settled.map_err(|stopped| file_error(&place.directory, stopped.into()))??,
+            silence = self.0.storage.wait_unresponsive(std::slice::from_ref(&location)) => return Err(silence.into()),
+            settled = settles => settled.map_err(|stopped| file_error(&location.directory, stopped.into()))??,
         }
-        Ok((place.directory, space.free_bytes.saturating_sub(KEEP_FREE_BYTES)))
+        Ok((location.directory, space.free_bytes.saturating_sub(KEEP_FREE_BYTES)))
     }
 }
 
 /// Another host may have got an image of this name since the pull began, so this checks again what it replaces.
-fn put_image(view: &ClusterView, write: Transaction, pull: &Pull, image: &Image) -> Result<Transaction, PullError> {
-    pull.refuse_other(view, image.digest)?;
-    let known = view.images.get(&image.name);
+fn put_image(
+    view: &ClusterView,
+    write: Transaction,
+    pull: &ImagePull,
+    image: &Image,
+) -> Result<Transaction, PullError> {
+    pull.check_may_replace(view, image.digest)?;
+    let existing = view.images.get(&image.name);
     let mut write = write
-        .expect_seen(Key::Image(image.name.clone()), known)
+        .expect_seen(Key::Image(image.name.clone()), existing)
         .put(image.clone());
     if let Some(dropped) = view.dropped_images.get(&image.digest) {
         let key = Key::DroppedImage(image.digest);
         write = write.expect(key.clone(), dropped.revision).delete(key);
     }
-    Ok(match known.filter(|known| known.value.digest != image.digest) {
-        Some(known) => drop_image(view, write, &known.value, wall_ms()),
-        None => write,
-    })
+    Ok(
+        match existing.filter(|existing| existing.value.digest != image.digest) {
+            Some(existing) => drop_image(view, write, &existing.value, wall_ms()),
+            None => write,
+        },
+    )
 }
 
-pub(super) fn advance(report: &Reporter, progress: Progress) -> ControlFlow<()> {
+pub(super) fn report_progress(report: &ProgressReporter, progress: Progress) -> ControlFlow<()> {
     report.set_progress(progress);
     ControlFlow::Continue(())
 }
 
 /// Downloads on a thread of its own, and returns the publisher's checksum.
 async fn download(
-    wanted: Download,
+    request: Download,
     into: PathBuf,
     max_bytes: u64,
-    report: Reporter,
-    turn: Turn,
+    report: ProgressReporter,
+    lock: DownloadLock,
 ) -> Result<String, PullError> {
     let dropped = CancellationToken::new();
     let _stops_thread = dropped.clone().drop_guard();
     let path = into.clone();
     let downloads = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        let list = wanted.checksums.as_deref();
+        let _lock = lock;
+        let list = request.checksums.as_deref();
         let published = list
-            .map(|list| fetch::published_checksum(list, &wanted.url))
+            .map(|list| fetch::published_checksum(list, &request.url))
             .transpose()?;
-        let checksum = wanted.checksum.or(published);
-        let wanted = fetch::Wanted {
-            url: &wanted.url,
+        let checksum = request.checksum.or(published);
+        let request = fetch::FetchRequest {
+            url: &request.url,
             checksum: checksum.as_ref(),
             max_bytes,
         };
-        fetch::fetch(wanted, &into, &|progress| {
+        fetch::fetch(request, &into, &|progress| {
             if dropped.is_cancelled() {
                 ControlFlow::Break(())
             } else {
-                advance(&report, progress)
+                report_progress(&report, progress)
             }
         })?;
         Ok::<_, FetchError>(checksum.map(|checksum| checksum.to_string()).unwrap_or_default())
@@ -460,11 +472,11 @@ impl From<PullError> for ApiError {
     fn from(error: PullError) -> Self {
         let (code, reason) = match &error {
             PullError::NoPool(_) => (tonic::Code::NotFound, "POOL_NOT_FOUND"),
-            PullError::UnderWay(_) => (tonic::Code::Aborted, "UNDER_WAY"),
+            PullError::InProgress(_) => (tonic::Code::Aborted, "UNDER_WAY"),
             PullError::Size { .. } | PullError::Checksum { .. } => (tonic::Code::InvalidArgument, "WRONG_FILE"),
             _ => (tonic::Code::Unavailable, "NOT_PULLED"),
         };
-        let message = chain(&error);
+        let message = error_chain(&error);
         ApiError::Pull { code, reason, message }
     }
 }
@@ -477,21 +489,21 @@ mod tests {
 
     #[test]
     fn an_image_that_came_from_elsewhere_meanwhile_is_replaced_only_if_that_was_asked_for() {
-        let (mut view, known) = (ClusterView::default(), samples::image());
-        view.put(Entry::from(known.clone()), 1);
+        let (mut view, existing) = (ClusterView::default(), samples::image());
+        view.put(Entry::from(existing.clone()), 1);
         let other = ImageDigest::new([1; 32]);
         let elsewhere = "https://example.org/x";
         for (name, url, digest, replaces, is_written) in [
-            (known.name.as_str(), elsewhere, other, false, false),
-            (known.name.as_str(), elsewhere, other, true, true),
-            (known.name.as_str(), elsewhere, known.digest, false, true),
-            (known.name.as_str(), known.source.as_str(), other, false, true),
+            (existing.name.as_str(), elsewhere, other, false, false),
+            (existing.name.as_str(), elsewhere, other, true, true),
+            (existing.name.as_str(), elsewhere, existing.digest, false, true),
+            (existing.name.as_str(), existing.source.as_str(), other, false, true),
             ("new", elsewhere, other, false, true),
         ] {
-            let pull = Pull {
+            let pull = ImagePull {
                 image: ImageName::new(name).unwrap(),
                 pool: PoolName::new("default").unwrap(),
-                source: Source::Url(Download {
+                source: PullSource::Url(Download {
                     url: url.to_owned(),
                     checksums: None,
                     checksum: None,
@@ -503,7 +515,7 @@ mod tests {
             let image = Image {
                 name: pull.image.clone(),
                 digest,
-                ..known.clone()
+                ..existing.clone()
             };
             let written = put_image(&view, Transaction::new(), &pull, &image);
             assert_eq!(written.is_ok(), is_written, "{name} {url} {replaces}");

@@ -4,22 +4,22 @@
 //!   seal      all disks of a VM at one moment, with its replicas; reads what is sealed
 //!   stage     prepares files that replace disks, and gives them their names once that is committed
 //!   replaced  keeps the files that were replaced
-//!   tidy      merges layers that nobody keeps, and finishes what a server has left
-//!   ship      gives a new replica the sealed layers
+//!   compact   merges layers that nobody keeps, and finishes what a server has left
+//!   replicate  gives a new replica the sealed layers
 //! ```
 //! Must never: change the files of a VM without its turn, or on a view that may be old.
 
+mod compact;
 mod replaced;
+pub(super) mod replicate;
 mod seal;
-pub(super) mod ship;
 mod stage;
-mod tidy;
 
 use plasmavmc_api::ApiError;
-use plasmavmc_api::backups::refused;
+use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
 use std::collections::BTreeSet;
 use std::io;
@@ -29,19 +29,19 @@ use std::sync::Arc;
 
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
-use plasmavmc_kvm::argv::{Layer, Placed};
+use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{ImageError, layers};
-use plasmavmc_kvm::layers::{LayerError, on_disk};
+use plasmavmc_kvm::layers::{LayerError, blocking_io};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
-use plasmavmc_kvm::refused::Refused;
-use plasmavmc_kvm::telemetry::Counters;
-use plasmavmc_storage::content::Programs;
+use plasmavmc_kvm::refused::PreflightError;
+use plasmavmc_kvm::telemetry::ProcessCounters;
+use plasmavmc_storage::content::DiskTools;
 use plasmavmc_storage::replicas::{ReplicaError, StorageDaemon};
 use plasmavmc_types::{Disk, HostId, PoolName, VmId, VmSpec};
 use rustls::ClientConfig;
 
-pub use seal::{Sealed, SealedDisk};
+pub use seal::{SealedDisk, SealedDisks};
 pub use stage::{Staging, UEFI_VARS};
 
 use crate::context::{DiskContext, Machines, StorageError};
@@ -53,7 +53,7 @@ pub enum DisksError {
     #[error("{}", .0.message)]
     Rejected(Rejection),
     #[error("the VM is starting, stopping or migrating: try again in a moment")]
-    Unsteady,
+    VmInTransition,
     #[error(
         "host {here} does not have this snapshot of disk {disk}: the snapshot list shows which \
          hosts have it"
@@ -65,7 +65,7 @@ pub enum DisksError {
     )]
     ReplacedElsewhere(String),
     #[error("pool {0} {1}")]
-    NoRoom(PoolName, String),
+    NoSpace(PoolName, String),
     #[error("{} already exists: delete that volume, or choose another name for the VM", .0.display())]
     Exists(PathBuf),
     #[error("disk {0} not found")]
@@ -79,7 +79,7 @@ pub enum DisksError {
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] PreflightError),
     #[error(transparent)]
     Content(#[from] ReplicaError),
     #[error(transparent)]
@@ -102,7 +102,7 @@ impl From<Rejection> for DisksError {
 
 /// Clones share everything.
 #[derive(Debug, Clone)]
-pub struct Disks {
+pub struct DiskManager {
     pub host: HostId,
     pub store: Store,
     pub context: Arc<DiskContext>,
@@ -112,28 +112,32 @@ pub struct Disks {
 
 /// Where the files of one VM are on this host.
 #[derive(Debug, Clone)]
-struct Place(Placed);
+struct VmPaths(VmResources);
 
-impl Place {
+impl VmPaths {
     /// Fails unless the pools of the VM are mounted and answer.
-    async fn of(context: &DiskContext, id: VmId, spec: &VmSpec) -> Result<Self, DisksError> {
-        let places = storage::below(spec, context.pools());
-        context.storage.answers(&places).await.map_err(StorageError::from)?;
-        Ok(Self(context.place(id, spec, &spec.own_volumes()).await?))
+    async fn resolve(context: &DiskContext, id: VmId, spec: &VmSpec) -> Result<Self, DisksError> {
+        let locations = storage::vm_locations(spec, context.pools());
+        context
+            .storage
+            .check_responsive(&locations)
+            .await
+            .map_err(StorageError::from)?;
+        Ok(Self(context.resolve_paths(id, spec, &spec.own_volumes()).await?))
     }
 
-    fn volume(&self, disk: &Disk) -> Result<PathBuf, Refused> {
+    fn volume(&self, disk: &Disk) -> Result<PathBuf, PreflightError> {
         Ok(self.0.resolve("disk", &disk.location)?.0.to_owned())
     }
 
-    async fn layers(&self, disk: &Disk) -> Result<Vec<Layer>, DisksError> {
+    async fn layers(&self, disk: &Disk) -> Result<Vec<VolumeLayer>, DisksError> {
         let volume = self.volume(disk)?;
-        Ok(on_disk(move || layers::read(&volume)).await?)
+        Ok(blocking_io(move || layers::read_chain(&volume)).await?)
     }
 }
 
-fn tag_of(layer: &Layer) -> &str {
-    layers::tag_in(&layer.path, layers::LAYER).unwrap_or_default()
+fn layer_tag(layer: &VolumeLayer) -> &str {
+    layers::parse_tag(&layer.path, layers::LAYER).unwrap_or_default()
 }
 
 /// The disks that a VM writes, and that are volumes.
@@ -141,12 +145,12 @@ fn own_disks(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
     spec.disks.iter().filter(|disk| disk.own_volume().is_some())
 }
 
-fn spec_of(view: &ClusterView, vm: VmId) -> Result<VmSpec, DisksError> {
+fn vm_spec(view: &ClusterView, vm: VmId) -> Result<VmSpec, DisksError> {
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-    Ok(record.ok_or(DisksError::Unsteady)?.value.spec().clone())
+    Ok(record.ok_or(DisksError::VmInTransition)?.value.spec().clone())
 }
 
-impl Disks {
+impl DiskManager {
     fn cache(&self) -> &Cache {
         &self.context.cache
     }
@@ -159,8 +163,8 @@ impl Disks {
         self.machines.lock().keys().copied().collect()
     }
 
-    fn programs(&self) -> Programs {
-        Programs {
+    fn programs(&self) -> DiskTools {
+        DiskTools {
             qemu_img: self.context.qemu_img.clone(),
             daemon: StorageDaemon {
                 user: self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid)),
@@ -172,8 +176,12 @@ impl Disks {
     /// Changes whenever a guest on this host uses its disks.
     pub fn guests_storage_bytes(&self) -> u64 {
         let pid = |vm| Some(self.machine(vm)?.state().borrow().pid);
-        let counters = self.running_vms().into_iter().filter_map(pid).filter_map(Counters::of);
-        counters.map(Counters::storage_bytes).fold(0, u64::wrapping_add)
+        let counters = self
+            .running_vms()
+            .into_iter()
+            .filter_map(pid)
+            .filter_map(ProcessCounters::read);
+        counters.map(ProcessCounters::storage_bytes).fold(0, u64::wrapping_add)
     }
 
     /// The part of the time in which a backup may read while guests use their disks.
@@ -198,16 +206,16 @@ impl Disks {
         self.catch_up().await?;
         let (spec, points) = self
             .cache()
-            .read(|view| (spec_of(view, vm), plasmavmc_core::snapshots::of(view, vm)));
+            .read(|view| (vm_spec(view, vm), plasmavmc_core::snapshots::restore_points(view, vm)));
         let (spec, mut snapshots) = (spec?, points.snapshots);
-        let place = Place::of(&self.context, vm, &spec).await?;
+        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
         for disk in own_disks(&spec) {
             // A merge may rename a layer at this moment.
-            let layers = match place.layers(disk).await {
+            let layers = match paths.layers(disk).await {
                 Ok(layers) => layers,
-                Err(_) => place.layers(disk).await.unwrap_or_default(),
+                Err(_) => paths.layers(disk).await.unwrap_or_default(),
             };
-            let tags: BTreeSet<&str> = layers.iter().map(tag_of).collect();
+            let tags: BTreeSet<&str> = layers.iter().map(layer_tag).collect();
             snapshots.retain(|snapshot| {
                 let is_part = disk
                     .own_volume()
@@ -223,7 +231,7 @@ impl Disks {
             .map(|snapshot| snapshot.name.to_string())
             .collect();
         if let Some(replaced) = points.replaced
-            && !self.replaced_here(vm, &spec, replaced.job).await?.is_empty()
+            && !self.replaced_dirs(vm, &spec, replaced.job).await?.is_empty()
         {
             names.push(plasmavmc_types::ReplacedDisks::NAME.to_owned());
         }
@@ -235,10 +243,10 @@ impl From<DisksError> for ApiError {
     fn from(error: DisksError) -> Self {
         let (code, reason) = match error {
             DisksError::Rejected(rejection) => return rejection.into(),
-            DisksError::Unsteady => (Code::Aborted, "DISKS_BUSY"),
-            DisksError::NoRoom(..) => (Code::ResourceExhausted, "NO_ROOM"),
+            DisksError::VmInTransition => (Code::Aborted, "DISKS_BUSY"),
+            DisksError::NoSpace(..) => (Code::ResourceExhausted, "NO_ROOM"),
             _ => (Code::FailedPrecondition, "DISKS_FAIL"),
         };
-        refused(code, reason, chain(&error))
+        rejection_error(code, reason, error_chain(&error))
     }
 }

@@ -28,8 +28,8 @@ pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
         let link = kept.join(name.file_name().unwrap_or_default());
         link_with_layers(name, &link)?;
-        layers::sync_beside(&link)?;
-        layers::sync_beside(kept)?;
+        layers::sync_parent(&link)?;
+        layers::sync_parent(kept)?;
         // The state of a TPM.
         if name.is_dir() {
             fs::remove_dir_all(name)?;
@@ -42,12 +42,12 @@ pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
 pub fn stage(kept: &Path, tag: &str) -> io::Result<()> {
     for entry in fs::read_dir(kept)? {
         let entry = entry?;
-        if layers::tag_in(&entry.path(), LAYER).is_none() {
-            let next = layers::beside(&kept.with_file_name(entry.file_name()), NEXT, tag);
+        if layers::parse_tag(&entry.path(), LAYER).is_none() {
+            let next = layers::sibling_path(&kept.with_file_name(entry.file_name()), NEXT, tag);
             link_with_layers(&entry.path(), &next)?;
         }
     }
-    layers::sync_beside(kept)
+    layers::sync_parent(kept)
 }
 
 fn link_with_layers(from: &Path, to: &Path) -> io::Result<()> {

@@ -6,34 +6,34 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use plasmavmc_core::replicas::Known;
+use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
-use plasmavmc_core::snapshots::AtHome;
+use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_off;
-use plasmavmc_kvm::argv::Layer;
-use plasmavmc_kvm::images::size_for_people;
-use plasmavmc_kvm::layers::{Chain, on_disk, seal_closed, switch};
-use plasmavmc_kvm::machine::{Machine, Phase};
+use plasmavmc_kvm::argv::VolumeLayer;
+use plasmavmc_kvm::images::display_size;
+use plasmavmc_kvm::layers::{LayerChain, blocking_io, commit_seals, seal_offline};
+use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_proto::node::SealReplicaRequest;
-use plasmavmc_storage::content::Reader;
+use plasmavmc_storage::content::DiskReader;
 use plasmavmc_storage::replicas;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{peers, task};
-use plasmavmc_types::{Address, Consistency, CopiesEpoch, Disk, HostId, OperationId, VmId, VmSpec};
+use plasmavmc_types::{Address, Consistency, Disk, HostId, OperationId, ReplicaEpoch, VmId, VmSpec};
 use tokio::time::timeout;
 
-use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
-use crate::pools::notes_of;
+use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, vm_spec};
+use crate::pools::replica_meta_dir;
 
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The guest stands still for this long at most, waiting for a replica.
-const REPLICA_WITHIN: Duration = Duration::from_secs(3);
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The disks of a VM at one moment.
 #[derive(Debug)]
-pub struct Sealed {
+pub struct SealedDisks {
     pub consistency: Consistency,
     pub at_ms: u64,
     pub on_replicas: bool,
@@ -41,7 +41,7 @@ pub struct Sealed {
     pub spec: VmSpec,
     /// By name.
     pub disks: BTreeMap<String, SealedDisk>,
-    place: Place,
+    paths: VmPaths,
 }
 
 #[derive(Debug)]
@@ -49,15 +49,15 @@ pub struct SealedDisk {
     pub disk: Disk,
     pub size_bytes: u64,
     /// The one that was sealed comes first.
-    layers: Vec<Layer>,
+    layers: Vec<VolumeLayer>,
 }
 
 /// The replicas in the set, with the numbers of their exports.
-type Replicas = Vec<(HostId, CopiesEpoch, Address)>;
+type InSyncReplicas = Vec<(HostId, ReplicaEpoch, Address)>;
 
-impl Disks {
+impl DiskManager {
     /// The job has to be open: only that keeps its layers.
-    pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
+    pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<SealedDisks, DisksError> {
         // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
         let is_adopted = |view: &ClusterView| {
             let runs = snapshots::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
@@ -66,39 +66,48 @@ impl Disks {
         let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
         let disks = self.clone();
         // It goes on if the caller gives up.
-        let seals = task::spawn(async move { disks.seal_in_turn(vm, job, with_replicas).await });
+        let seals = task::spawn(async move { disks.lock_and_seal(vm, job, with_replicas).await });
         seals.await.map_err(std::io::Error::from)?
     }
 
     /// Fails unless the VM is placed here, and its disks may be sealed.
-    pub fn at_home<'a>(&self, view: &'a ClusterView, vm: VmId) -> Result<AtHome<'a>, DisksError> {
-        let home = AtHome::of(view, vm)?;
-        home.check_settled()?;
-        (home.host == self.host).then_some(home).ok_or(DisksError::Unsteady)
+    pub fn local_disks<'a>(&self, view: &'a ClusterView, vm: VmId) -> Result<VmDisks<'a>, DisksError> {
+        let vm_disks = VmDisks::resolve(view, vm)?;
+        vm_disks.check_not_busy()?;
+        (vm_disks.host == self.host)
+            .then_some(vm_disks)
+            .ok_or(DisksError::VmInTransition)
     }
 
-    async fn seal_in_turn(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
-        let _turn = self.context.turns.take(vm).await;
+    async fn lock_and_seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<SealedDisks, DisksError> {
+        let _lock = self.context.vm_locks.lock(vm).await;
         // Hosts look after the layers of those VMs that have a record.
-        let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.points.is_none());
+        let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.restore_points.is_none());
         self.change(|view| Ok(snapshots::edit(view, vm, |_| ()).filter(|_| is_first(view))))
             .await?;
         let (spec, made, is_off) = self.cache().read(|view| {
-            let home = self.at_home(view, vm)?;
-            Ok::<_, DisksError>((home.record.value.spec().clone(), home.disks(), home.is_off()))
+            let vm_disks = self.local_disks(view, vm)?;
+            Ok::<_, DisksError>((
+                vm_disks.record.value.spec().clone(),
+                vm_disks.disks(),
+                vm_disks.is_off(),
+            ))
         })?;
-        let place = Place::of(&self.context, vm, &spec).await?;
+        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
         let at_ms = wall_ms();
         let (consistency, on_replicas) = match is_off {
-            true => (Consistency::Off, self.seal_off(vm, job, &place, with_replicas).await?),
-            false => self.seal_running(vm, job, (&place, &made), with_replicas).await?,
+            true => (
+                Consistency::Off,
+                self.seal_offline(vm, job, &paths, with_replicas).await?,
+            ),
+            false => self.seal_running(vm, job, (&paths, &made), with_replicas).await?,
         };
         let mut disks = BTreeMap::new();
         for disk in made {
-            let layers = place.layers(&disk).await?.split_off(1);
-            let sealed = layers.first().filter(|layer| tag_of(layer) == snapshots::tag(job));
-            let path = sealed.ok_or(DisksError::Unsteady)?.path.clone();
-            let size_bytes = on_disk(move || size_for_people(&path)).await?;
+            let layers = paths.layers(&disk).await?.split_off(1);
+            let sealed = layers.first().filter(|layer| layer_tag(layer) == snapshots::tag(job));
+            let path = sealed.ok_or(DisksError::VmInTransition)?.path.clone();
+            let size_bytes = blocking_io(move || display_size(&path)).await?;
             disks.insert(
                 disk.name.to_string(),
                 SealedDisk {
@@ -108,41 +117,44 @@ impl Disks {
                 },
             );
         }
-        Ok(Sealed {
+        Ok(SealedDisks {
             consistency,
             at_ms,
             on_replicas,
             spec,
             disks,
-            place,
+            paths,
         })
     }
 
     /// Returns whether the replicas were sealed, too.
-    async fn seal_off(
+    async fn seal_offline(
         &self,
         vm: VmId,
         job: OperationId,
-        place: &Place,
+        paths: &VmPaths,
         with_replicas: bool,
     ) -> Result<bool, DisksError> {
         let while_off = |view: &ClusterView| {
-            let home = self.at_home(view, vm)?;
-            let write = home.edit(|points| points.sealing = Some(job));
-            home.is_off().then_some(Some(write)).ok_or(DisksError::Unsteady)
+            let vm_disks = self.local_disks(view, vm)?;
+            let write = vm_disks.edit(|points| points.sealing = Some(job));
+            vm_disks
+                .is_off()
+                .then_some(Some(write))
+                .ok_or(DisksError::VmInTransition)
         };
         // With a shared pool, the VM could start on another host.
         self.change(while_off).await?;
         let (disks, is_clean) = self.cache().read(|view| {
-            let is_clean = Known::of(view, vm).is_some_and(|known| known.copies.value.clean);
-            (AtHome::of(view, vm).map(|home| home.disks()), is_clean)
+            let is_clean = ReplicaSet::of(view, vm).is_some_and(|replica_set| replica_set.replicas.value.clean);
+            (VmDisks::resolve(view, vm).map(|vm_disks| vm_disks.disks()), is_clean)
         });
         for disk in disks? {
-            let (volume, tag) = (place.volume(&disk)?, snapshots::tag(job));
-            seal_closed(&self.context.qemu_img, &disk.name, &volume, &tag).await?;
+            let (volume, tag) = (paths.volume(&disk)?, snapshots::tag(job));
+            seal_offline(&self.context.qemu_img, &disk.name, &volume, &tag).await?;
         }
         // Copies are equal only after a clean end.
-        let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.replicas(vm)).await;
+        let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.in_sync_replicas(vm)).await;
         self.change(|view| Ok(snapshots::edit(view, vm, |points| points.sealing = None)))
             .await?;
         Ok(on_replicas)
@@ -155,7 +167,7 @@ impl Disks {
             .cache()
             .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.attempt));
         let state = machine.state().borrow().clone();
-        let is_steady = matches!(state.phase, Phase::Running | Phase::Paused(_)) && !state.frozen;
+        let is_steady = matches!(state.phase, QemuPhase::Running | QemuPhase::Paused(_)) && !state.frozen;
         (is_steady && attempt == Some(machine.key().attempt)).then_some(machine)
     }
 
@@ -163,27 +175,27 @@ impl Disks {
         &self,
         vm: VmId,
         job: OperationId,
-        (place, disks): (&Place, &[Disk]),
+        (paths, disks): (&VmPaths, &[Disk]),
         with_replicas: bool,
     ) -> Result<(Consistency, bool), DisksError> {
-        let machine = self.steady_machine(vm).ok_or(DisksError::Unsteady)?;
+        let machine = self.steady_machine(vm).ok_or(DisksError::VmInTransition)?;
         let (qmp, _devices) = machine.monitor().await?;
         let runs = std::sync::Arc::clone(&machine.state().borrow().spec);
-        let chain = |wanted: &Disk| {
+        let chain = |desired: &Disk| {
             // As QEMU has it. A disk that waits for a restart to be added or changed cannot be sealed with the others.
-            let disk = own_disks(&runs).find(|disk| (&disk.name, &disk.location) == (&wanted.name, &wanted.location));
+            let disk = own_disks(&runs).find(|disk| (&disk.name, &disk.location) == (&desired.name, &desired.location));
             let disk = disk
-                .ok_or_else(|| plasmavmc_kvm::layers::LayerError::Differs(wanted.name.clone()))?
+                .ok_or_else(|| plasmavmc_kvm::layers::LayerError::ChainMismatch(desired.name.clone()))?
                 .clone();
-            let (qmp, volume) = (qmp.clone(), place.volume(wanted)?);
-            Ok(Chain { qmp, disk, volume })
+            let (qmp, volume) = (qmp.clone(), paths.volume(desired)?);
+            Ok(LayerChain { qmp, disk, volume })
         };
-        let chains: Vec<Chain> = disks.iter().map(chain).collect::<Result<_, DisksError>>()?;
+        let chains: Vec<LayerChain> = disks.iter().map(chain).collect::<Result<_, DisksError>>()?;
         let sealed = self.seal_chains(&machine, &qmp, &chains, (job, with_replicas)).await;
         machine.unquiesce().await;
         for chain in chains.iter().filter(|_| sealed.is_err()) {
             // If this fails too, it is done before the next change.
-            let _ = chain.settle().await;
+            let _ = chain.recover().await;
         }
         sealed
     }
@@ -192,53 +204,58 @@ impl Disks {
         &self,
         machine: &Machine,
         qmp: &Qmp,
-        chains: &[Chain],
+        chains: &[LayerChain],
         (job, with_replicas): (OperationId, bool),
     ) -> Result<(Consistency, bool), DisksError> {
         let (vm, tag, mut prepared) = (machine.key().vm, snapshots::tag(job), Vec::new());
         for chain in chains {
-            prepared.push(chain.prepare(&self.context.qemu_img, &tag).await?);
+            prepared.push(chain.prepare_seal(&self.context.qemu_img, &tag).await?);
         }
         let consistency = match machine.quiesce().await {
             true => Consistency::Frozen,
             false => Consistency::Crash,
         };
-        let replicas = if with_replicas { self.replicas(vm) } else { Vec::new() };
+        let replicas = if with_replicas {
+            self.in_sync_replicas(vm)
+        } else {
+            Vec::new()
+        };
         let halted = if replicas.is_empty() {
             None
         } else {
             machine.halt(qmp).await?
         };
-        let switched = switch(qmp, prepared).await;
+        let switched = commit_seals(qmp, prepared).await;
         let mut on_replicas = false;
         if let Some(halted) = halted {
             let are_sealed = switched.is_ok() && self.seal_replicas(vm, job, &replicas).await;
             // One that has left the set before the guest was stopped lacks writes.
-            on_replicas = halted.go_on().await? && are_sealed && self.replicas(vm) == replicas;
+            on_replicas = halted.resume().await? && are_sealed && self.in_sync_replicas(vm) == replicas;
         }
         switched?;
         Ok((consistency, on_replicas))
     }
 
-    fn replicas(&self, vm: VmId) -> Replicas {
+    fn in_sync_replicas(&self, vm: VmId) -> InSyncReplicas {
         self.cache().read(|view| {
-            let Some(known) = Known::of(view, vm) else {
+            let Some(replica_set) = ReplicaSet::of(view, vm) else {
                 return Vec::new();
             };
-            let others = peers::hosts(view).filter(|(host, ..)| *host != self.host && known.is_there(*host));
-            let replica =
-                |(host, _, address): (HostId, _, &Address)| Some((host, known.copy(host)?.export, address.clone()));
+            let others = peers::hosts(view).filter(|(host, ..)| *host != self.host && replica_set.is_in_sync(*host));
+            let replica = |(host, _, address): (HostId, _, &Address)| {
+                Some((host, replica_set.replica(host)?.export, address.clone()))
+            };
             others.filter_map(replica).collect()
         })
     }
 
     /// Returns whether all of them have done it in time.
-    async fn seal_replicas(&self, vm: VmId, job: OperationId, replicas: &Replicas) -> bool {
+    async fn seal_replicas(&self, vm: VmId, job: OperationId, replicas: &InSyncReplicas) -> bool {
         let asks = replicas.iter().map(async |(host, _, address)| {
             let (vm, job) = (vm.to_string(), job.to_string());
             let request = SealReplicaRequest { vm: vm.clone(), job };
-            let call = |mut server: peers::Server| async move { server.seal_replica(request).await };
-            let answer = peers::ask(&self.tls, address, REPLICA_WITHIN, call).await;
+            let call = |mut server: peers::NodeRpcClient| async move { server.seal_replica(request).await };
+            let answer = peers::call(&self.tls, address, REPLICA_TIMEOUT, call).await;
             answer
                 .inspect_err(|status| tracing::warn!(vm, %host, why = status.message(), "failed to take the snapshot on a replica"))
                 .is_ok()
@@ -251,41 +268,44 @@ impl Disks {
         &self,
         vm: VmId,
         spec: &VmSpec,
-        place: &Place,
+        paths: &VmPaths,
         disk: &Disk,
-    ) -> Result<Option<Chain>, DisksError> {
-        let volume = place.volume(disk)?;
-        let opened = on_disk(replicas::opened).await?;
+    ) -> Result<Option<LayerChain>, DisksError> {
+        let volume = paths.volume(disk)?;
+        let opened = blocking_io(replicas::list_exports).await?;
         let Some(notes) =
-            notes_of(self.context.pools(), vm, spec).filter(|_| opened.iter().any(|it| it.path == volume))
+            replica_meta_dir(self.context.pools(), vm, spec).filter(|_| opened.iter().any(|it| it.path == volume))
         else {
             return Ok(None);
         };
         let (qmp, disk) = (replicas::monitor(&notes, disk).await?, disk.clone());
-        Ok(Some(Chain { qmp, disk, volume }))
+        Ok(Some(LayerChain { qmp, disk, volume }))
     }
 
     /// For the VM's host, whose guest stands still.
     pub async fn seal_replica(&self, vm: VmId, job: OperationId) -> Result<(), DisksError> {
         let disks = self.clone();
         let seals = task::spawn(async move {
-            let _turn = disks.context.turns.take(vm).await;
+            let _lock = disks.context.vm_locks.lock(vm).await;
             disks.catch_up().await?;
             let spec = disks.cache().read(|view| {
-                let known =
-                    Known::of(view, vm).filter(|known| known.owner() != disks.host && known.is_there(disks.host));
-                let is_open = snapshots::jobs_of(view, vm).any(|(open, _)| open.id == job);
-                known
+                let replica_set = ReplicaSet::of(view, vm)
+                    .filter(|replica_set| replica_set.primary() != disks.host && replica_set.is_in_sync(disks.host));
+                let is_open = snapshots::disk_jobs(view, vm).any(|(open, _)| open.id == job);
+                replica_set
                     .filter(|_| is_open)
-                    .ok_or(DisksError::Unsteady)
-                    .and_then(|_| spec_of(view, vm))
+                    .ok_or(DisksError::VmInTransition)
+                    .and_then(|_| vm_spec(view, vm))
             })?;
-            let (place, tag) = (Place::of(&disks.context, vm, &spec).await?, snapshots::replica_tag(job));
+            let (paths, tag) = (
+                VmPaths::resolve(&disks.context, vm, &spec).await?,
+                snapshots::replica_tag(job),
+            );
             let qemu_img = &disks.context.qemu_img;
             for disk in own_disks(&spec) {
-                match disks.replica_chain(vm, &spec, &place, disk).await? {
+                match disks.replica_chain(vm, &spec, &paths, disk).await? {
                     Some(chain) => seal_one(&chain, qemu_img, &tag).await?,
-                    None => seal_closed(qemu_img, &disk.name, &place.volume(disk)?, &tag).await?,
+                    None => seal_offline(qemu_img, &disk.name, &paths.volume(disk)?, &tag).await?,
                 }
             }
             Ok(())
@@ -297,16 +317,18 @@ impl Disks {
     /// each disk whether this host still has that layer, or else reads everything.
     pub async fn read(
         &self,
-        sealed: &Sealed,
+        sealed: &SealedDisks,
         since: impl Fn(&str, &SealedDisk) -> Option<OperationId>,
-    ) -> Result<Vec<(String, Reader, bool)>, DisksError> {
+    ) -> Result<Vec<(String, DiskReader, bool)>, DisksError> {
         let (programs, mut opens) = (self.programs(), Vec::new());
         for (name, sealed_disk) in &sealed.disks {
             let SealedDisk { disk, layers, .. } = sealed_disk;
             let since = since(name, sealed_disk).map(snapshots::tag);
-            let newest = layers.iter().position(|layer| Some(tag_of(layer)) == since.as_deref());
-            let path = &layers.first().ok_or(DisksError::Unsteady)?.path;
-            let (placed, programs) = (sealed.place.0.with_files(&disk.location, path, layers), &programs);
+            let newest = layers
+                .iter()
+                .position(|layer| Some(layer_tag(layer)) == since.as_deref());
+            let path = &layers.first().ok_or(DisksError::VmInTransition)?.path;
+            let (placed, programs) = (sealed.paths.0.with_files(&disk.location, path, layers), &programs);
             opens.push(async move {
                 Ok((
                     name.clone(),
@@ -321,10 +343,10 @@ impl Disks {
 
 /// Seals one disk that a program has open.
 pub(super) async fn seal_one(
-    chain: &Chain,
+    chain: &LayerChain,
     qemu_img: &plasmavmc_kvm::images::QemuImg,
     tag: &str,
 ) -> Result<(), DisksError> {
-    let prepared = chain.prepare(qemu_img, tag).await?;
-    Ok(switch(&chain.qmp, vec![prepared]).await?)
+    let prepared = chain.prepare_seal(qemu_img, tag).await?;
+    Ok(commit_seals(&chain.qmp, vec![prepared]).await?)
 }

@@ -15,38 +15,38 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{room, snapshots};
+use plasmavmc_core::{disk_space, snapshots};
 use plasmavmc_kvm::images::layers::NEXT;
-use plasmavmc_kvm::images::{layers, size_for_people};
-use plasmavmc_kvm::layers::on_disk;
-use plasmavmc_storage::content::Writer;
-use plasmavmc_store::chain::chain;
+use plasmavmc_kvm::images::{display_size, layers};
+use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_storage::content::DiskWriter;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
 
 use super::replaced::REPLACED;
-use super::{Disks, DisksError, Place, own_disks, replaced, spec_of, tag_of};
+use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, replaced, vm_spec};
 use crate::context::{StorageError, tpm_state_name};
-use crate::images::CopyError;
+use crate::images::ImageCopyError;
 
 /// The name of the UEFI variables among the small files of a VM.
 pub const UEFI_VARS: &str = "uefi-vars";
 /// What the names of the files of its TPM begin with.
-const TPM: &str = "tpm-";
+const TPM_PREFIX: &str = "tpm-";
 /// The free space of the pools is looked at after so many bytes.
-const LOOK_AFTER_BYTES: usize = 32 << 20;
+const SPACE_CHECK_BYTES: usize = 32 << 20;
 
 /// Disks that are being written.
 #[derive(Debug)]
 pub struct Staging {
-    disks: Disks,
+    disks: DiskManager,
     vm: VmId,
     spec: VmSpec,
     tag: String,
-    writers: BTreeMap<String, Writer>,
+    writers: BTreeMap<String, DiskWriter>,
     unchecked_bytes: usize,
 }
 
-impl Disks {
+impl DiskManager {
     /// The directories of the pools in which a VM has disks, first that of its first disk.
     fn directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
         let directory = |disk: &Disk| Some(self.context.pools().directory(&disk.own_volume()?.pool)?.to_owned());
@@ -54,9 +54,9 @@ impl Disks {
     }
 
     /// The UEFI variables and the state of the TPM of a VM, by name.
-    pub async fn small_files(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<String, Vec<u8>>, DisksError> {
+    pub async fn firmware_state_files(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<String, Vec<u8>>, DisksError> {
         let directories = self.directories(spec);
-        let read = on_disk(move || {
+        let read = blocking_io(move || {
             let find = |name: String| {
                 directories
                     .iter()
@@ -76,7 +76,7 @@ impl Disks {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type()?.is_file() && !name.starts_with('.') {
-                    files.insert(format!("{TPM}{name}"), fs::read(entry.path())?);
+                    files.insert(format!("{TPM_PREFIX}{name}"), fs::read(entry.path())?);
                 }
             }
             Ok(files)
@@ -85,11 +85,16 @@ impl Disks {
     }
 
     /// Fails if one of these pools would be nearly full with so many more bytes.
-    pub(super) async fn check_room(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
-        for (pool, place) in self.context.pools().places().filter(|(pool, _)| pools.contains(*pool)) {
+    pub(super) async fn check_space(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
+        for (pool, place) in self
+            .context
+            .pools()
+            .locations()
+            .filter(|(pool, _)| pools.contains(*pool))
+        {
             let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
-            if let Some(why) = space.and_then(|space| room::refuse_copy(space, more_bytes)) {
-                return Err(DisksError::NoRoom(pool.clone(), why));
+            if let Some(why) = space.and_then(|space| disk_space::check_replica_space(space, more_bytes)) {
+                return Err(DisksError::NoSpace(pool.clone(), why));
             }
         }
         Ok(())
@@ -99,8 +104,8 @@ impl Disks {
     pub async fn fetch_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
         loop {
             // Each call waits for some seconds.
-            match self.context.provide_images(spec).await {
-                Err(StorageError::Copy(CopyError::UnderWay { .. })) => {}
+            match self.context.ensure_images(spec).await {
+                Err(StorageError::ImageCopy(ImageCopyError::InProgress { .. })) => {}
                 provided => return Ok(provided?),
             }
         }
@@ -111,25 +116,25 @@ impl Disks {
         &self,
         (vm, spec): (VmId, &VmSpec),
         job: OperationId,
-        is_meant: impl Fn(&Disk) -> bool,
+        is_selected: impl Fn(&Disk) -> bool,
         data_bytes: u64,
     ) -> Result<Staging, DisksError> {
-        let (place, pools) = (Place::of(&self.context, vm, spec).await?, spec.own_pools());
+        let (place, pools) = (VmPaths::resolve(&self.context, vm, spec).await?, spec.own_pools());
         // It is not known how the data is spread over several pools.
-        self.check_room(&pools, if pools.len() == 1 { data_bytes } else { 0 })
+        self.check_space(&pools, if pools.len() == 1 { data_bytes } else { 0 })
             .await?;
         self.fetch_images(spec).await?;
         let known = std::sync::Arc::clone(&self.context.pools);
-        on_disk(move || {
+        blocking_io(move || {
             pools
                 .iter()
-                .try_for_each(|pool| known.settle(pool))
+                .try_for_each(|pool| known.ensure_id(pool))
                 .map_err(io::Error::other)
         })
         .await?;
         let is_new = self.cache().read(|view| !view.vms.contains_key(&vm));
         let (tag, mut writers) = (snapshots::tag(job), BTreeMap::new());
-        let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_meant(disk)).collect();
+        let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_selected(disk)).collect();
         for disk in disks {
             let volume = place.volume(disk)?;
             if is_new && tokio::fs::try_exists(&volume).await? {
@@ -137,7 +142,7 @@ impl Disks {
             }
             let placed = place
                 .0
-                .with_files(&disk.location, &layers::beside(&volume, NEXT, &tag), &[]);
+                .with_files(&disk.location, &layers::sibling_path(&volume, NEXT, &tag), &[]);
             writers.insert(disk.name.to_string(), self.programs().create(disk, &placed).await?);
         }
         Ok(Staging {
@@ -157,10 +162,10 @@ impl Disks {
         job: OperationId,
         snapshot: &Snapshot,
     ) -> Result<Vec<String>, DisksError> {
-        let _turn = self.context.turns.take(vm).await;
-        let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
+        let _lock = self.context.vm_locks.lock(vm).await;
+        let (spec, here) = self.cache().read(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let (spec, tags) = (spec?, snapshots::tags_of(snapshot));
-        let place = Place::of(&self.context, vm, &spec).await?;
+        let place = VmPaths::resolve(&self.context, vm, &spec).await?;
         let is_part = |disk: &&Disk| {
             disk.own_volume()
                 .is_some_and(|volume| snapshot.volumes.contains(&volume))
@@ -168,21 +173,21 @@ impl Disks {
         let (parts, newer): (Vec<&Disk>, Vec<&Disk>) = own_disks(&spec).partition(is_part);
         for disk in parts {
             let mut layers = place.layers(disk).await?.into_iter();
-            let layer = layers.find(|layer| tags.iter().any(|tag| tag == tag_of(layer)));
+            let layer = layers.find(|layer| tags.iter().any(|tag| tag == layer_tag(layer)));
             let (here, name) = (here.clone(), disk.name.to_string());
             let layer = layer.ok_or(DisksError::NoLayer { here, disk: name })?.path;
             let (next, sealed) = (
-                layers::beside(&place.volume(disk)?, NEXT, &snapshots::tag(job)),
+                layers::sibling_path(&place.volume(disk)?, NEXT, &snapshots::tag(job)),
                 layer.clone(),
             );
-            let size_bytes = on_disk(move || size_for_people(&sealed)).await?;
+            let size_bytes = blocking_io(move || display_size(&sealed)).await?;
             self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
         }
         Ok(newer.into_iter().map(|disk| disk.name.to_string()).collect())
     }
 
     /// The directories in which this host keeps the files that a job has replaced.
-    pub(super) async fn replaced_here(
+    pub(super) async fn replaced_dirs(
         &self,
         vm: VmId,
         spec: &VmSpec,
@@ -190,16 +195,16 @@ impl Disks {
     ) -> Result<BTreeSet<PathBuf>, DisksError> {
         let (pools, tag) = (self.directories(spec), snapshots::tag(job));
         let kept = pools.into_iter().map(move |pool| replaced::directory(&pool, vm, &tag));
-        Ok(on_disk(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
+        Ok(blocking_io(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
     }
 
     /// Prepares the files that the last restore or revert has replaced.
     pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: &ReplacedDisks) -> Result<(), DisksError> {
-        let _turn = self.context.turns.take(vm).await;
-        let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
+        let _lock = self.context.vm_locks.lock(vm).await;
+        let (spec, here) = self.cache().read(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let spec = spec?;
-        Place::of(&self.context, vm, &spec).await?;
-        let (kept, tag) = (self.replaced_here(vm, &spec, undone.job).await?, snapshots::tag(job));
+        VmPaths::resolve(&self.context, vm, &spec).await?;
+        let (kept, tag) = (self.replaced_dirs(vm, &spec, undone.job).await?, snapshots::tag(job));
         if kept.is_empty() {
             if let Some(host) = undone.host.filter(|host| *host != self.host) {
                 return Err(DisksError::ReplacedElsewhere(
@@ -212,25 +217,25 @@ impl Disks {
                 .unwrap_or_default();
             return Err(DisksError::NoLayer { here, disk });
         }
-        Ok(on_disk(move || kept.iter().try_for_each(|kept| replaced::stage(kept, &tag))).await?)
+        Ok(blocking_io(move || kept.iter().try_for_each(|kept| replaced::stage(kept, &tag))).await?)
     }
 
     /// Gives the files of a committed replacement their names, if the VM has one and is placed here.
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
-        let _turn = self.context.turns.take(vm).await;
+        let _lock = self.context.vm_locks.lock(vm).await;
         self.catch_up().await?;
-        let Some(job) = self.cache().read(|view| self.replacing(view, vm)) else {
+        let Some(job) = self.cache().read(|view| self.pending_replacement(view, vm)) else {
             return Ok(());
         };
-        let spec = self.cache().read(|view| spec_of(view, vm))?;
-        let place = Place::of(&self.context, vm, &spec).await?;
+        let spec = self.cache().read(|view| vm_spec(view, vm))?;
+        let place = VmPaths::resolve(&self.context, vm, &spec).await?;
         let volumes: Vec<PathBuf> = own_disks(&spec)
             .map(|disk| place.volume(disk))
             .collect::<Result<_, _>>()?;
         let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), snapshots::tag(job));
-        on_disk(move || {
+        blocking_io(move || {
             for pool in pools {
-                for (next, _) in staged_in(&pool)? {
+                for (next, _) in list_staged(&pool)? {
                     if let Some(name) = next
                         .to_str()
                         .and_then(|next| next.strip_suffix(&format!("{NEXT}{tag}")))
@@ -245,28 +250,28 @@ impl Disks {
                 .try_for_each(|volume| layers::remove_unused(volume))
         })
         .await?;
-        let is_same = |view: &ClusterView| self.replacing(view, vm) == Some(job);
+        let is_same = |view: &ClusterView| self.pending_replacement(view, vm) == Some(job);
         self.change(|view| Ok(snapshots::edit(view, vm, |points| points.replacing = None).filter(|_| is_same(view))))
             .await
     }
 
-    pub(super) fn replacing(&self, view: &ClusterView, vm: VmId) -> Option<OperationId> {
-        let vm = view.vms.get(&vm).filter(|vm| vm.concerns(self.host))?;
+    pub(super) fn pending_replacement(&self, view: &ClusterView, vm: VmId) -> Option<OperationId> {
+        let vm = view.vms.get(&vm).filter(|vm| vm.involves_host(self.host))?;
         vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
-        vm.points.as_ref()?.value.replacing
+        vm.restore_points.as_ref()?.value.replacing
     }
 
     /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
     pub async fn sweep(&self) {
-        for (_, place) in self.context.pools().places() {
+        for (_, place) in self.context.pools().locations() {
             let swept = async {
                 self.context
                     .storage
-                    .answers(std::slice::from_ref(&place))
+                    .check_responsive(std::slice::from_ref(&place))
                     .await
                     .map_err(StorageError::from)?;
                 let directory = place.directory.clone();
-                let mut staged = on_disk(move || staged_in(&directory)).await?;
+                let mut staged = blocking_io(move || list_staged(&directory)).await?;
                 if !staged.is_empty() {
                     // After the look: a job is stored before it creates a file.
                     self.catch_up().await?;
@@ -280,10 +285,10 @@ impl Disks {
                         layers::remove(path)
                     }
                 };
-                Ok::<_, DisksError>(on_disk(move || staged.iter().try_for_each(|(path, _)| remove(path))).await?)
+                Ok::<_, DisksError>(blocking_io(move || staged.iter().try_for_each(|(path, _)| remove(path))).await?)
             };
             if let Err(error) = swept.await {
-                tracing::debug!(error = %chain(&error), "cleanup of finished operations postponed");
+                tracing::debug!(error = %error_chain(&error), "cleanup of finished operations postponed");
             }
         }
     }
@@ -294,7 +299,10 @@ pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
         .unfinished_operations()
         .filter(|it| matches!(it.task, Task::Disks { .. }))
         .map(|it| it.id);
-    let committed = view.vms.values().filter_map(|vm| vm.points.as_ref()?.value.replacing);
+    let committed = view
+        .vms
+        .values()
+        .filter_map(|vm| vm.restore_points.as_ref()?.value.replacing);
     open.chain(committed)
         .chain(kept_replacements(view))
         .map(snapshots::tag)
@@ -306,12 +314,12 @@ fn kept_replacements(view: &ClusterView) -> BTreeSet<OperationId> {
     let kept = view
         .vms
         .values()
-        .filter_map(|vm| vm.points.as_ref()?.value.replaced.as_ref());
+        .filter_map(|vm| vm.restore_points.as_ref()?.value.replaced.as_ref());
     kept.map(|replaced| replaced.job).collect()
 }
 
 /// The prepared and the replaced files in a pool, with the tags of their jobs.
-fn staged_in(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
+fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(pool)? {
         let path = entry?.path();
@@ -331,9 +339,9 @@ fn staged_in(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
 impl Staging {
     pub async fn write(&mut self, disk: &str, start: u64, data: &[u8]) -> Result<(), DisksError> {
         self.unchecked_bytes += data.len();
-        if self.unchecked_bytes >= LOOK_AFTER_BYTES {
+        if self.unchecked_bytes >= SPACE_CHECK_BYTES {
             self.unchecked_bytes = 0;
-            self.disks.check_room(&self.spec.own_pools(), 0).await?;
+            self.disks.check_space(&self.spec.own_pools(), 0).await?;
         }
         let writer = self
             .writers
@@ -342,11 +350,11 @@ impl Staging {
         Ok(writer.write(start, data).await?)
     }
 
-    pub fn has(&self, disk: &str) -> bool {
+    pub fn has_disk(&self, disk: &str) -> bool {
         self.writers.contains_key(disk)
     }
 
-    /// Returns once everything is on the storage. Of `files`, it takes those that [`Disks::small_files`] gives.
+    /// Returns once everything is on the storage. Of `files`, it takes those that [`Disks::firmware_state_files`] gives.
     pub async fn finish(self, files: BTreeMap<String, Vec<u8>>) -> Result<(), DisksError> {
         for writer in self.writers.into_values() {
             writer.finish().await?;
@@ -354,11 +362,11 @@ impl Staging {
         let Some(pool) = self.disks.directories(&self.spec).into_iter().next() else {
             return Ok(());
         };
-        let next = |name: String| layers::beside(&pool.join(name), NEXT, &self.tag);
+        let next = |name: String| layers::sibling_path(&pool.join(name), NEXT, &self.tag);
         let (vars, tpm) = (next(Volume::uefi_vars_file(self.vm)), next(tpm_state_name(self.vm)));
-        let written = on_disk(move || {
+        let written = blocking_io(move || {
             for (name, data) in files {
-                let path = match name.strip_prefix(TPM).filter(|name| !name.contains('/')) {
+                let path = match name.strip_prefix(TPM_PREFIX).filter(|name| !name.contains('/')) {
                     Some(name) => DirBuilder::new()
                         .recursive(true)
                         .mode(0o700)
@@ -370,9 +378,9 @@ impl Staging {
                 let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
                 file.write_all(&data)?;
                 file.sync_all()?;
-                layers::sync_beside(&path)?;
+                layers::sync_parent(&path)?;
             }
-            layers::sync_beside(&vars)
+            layers::sync_parent(&vars)
         });
         Ok(written.await?)
     }

@@ -3,60 +3,67 @@
 use std::time::Duration;
 
 use plasmavmc_api::ApiError;
-use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
-use plasmavmc_api::backups::{mib, refused, settings, targets};
+use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_state};
+use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
-use plasmavmc_storage::backups::{Frame, NewBackup, Request as Ask, Worker};
-use plasmavmc_storage::content::{Reader, is_zero};
+use plasmavmc_storage::backups::{BackupWorker, NewBackup, WorkerFrame, WorkerRequest as Ask};
+use plasmavmc_storage::content::{DiskReader, is_zero};
 use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{DiskJob, repository_error};
-use crate::layers::{DisksError, Sealed, SealedDisk};
+use crate::layers::{DisksError, SealedDisk, SealedDisks};
 
 /// How long a backup waits for a VM that starts or stops.
-const STEADY_WITHIN: Duration = Duration::from_secs(60);
+const STEADY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
     let (backend, disks) = (job.backend(), &job.disks);
     let repository = targets::repository(backend, target)?;
     let last = backend
         .cache
-        .read(|view| snapshots::of(view, vm).backups.remove(target)?.last);
+        .read(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
     job.step("taking a snapshot", 0);
     // A plan may find a VM that has just been started. If it takes longer, the seal says so.
     let _ = timeout(
-        STEADY_WITHIN,
+        STEADY_TIMEOUT,
         backend.wait_for(|view| snapshots::is_steady(view, vm).then_some(())),
     )
     .await;
     let sealed = disks.seal(vm, job.id, false).await?;
-    let mut files = disks.small_files(vm, &sealed.spec).await?;
-    files.extend(backend.cache.read(|view| settings::files(view, vm, &sealed.spec))?);
+    let mut files = disks.firmware_state_files(vm, &sealed.spec).await?;
+    files.extend(
+        backend
+            .cache
+            .read(|view| settings::metadata_files(view, vm, &sealed.spec))?,
+    );
     let new = describe(vm, &sealed, plan, last.as_ref());
     job.step(format!("opening backup target {target}"), 0);
     // A backup must not rely on data that pruning is about to delete.
     backend.catch_up().await?;
     backend
-        .wait_for(|view| (!backups::is_pruned(view, target)).then_some(()))
+        .wait_for(|view| (!backups::is_prune_running(view, target)).then_some(()))
         .await?;
-    let mut writer = Worker::start(&repository, Ask::Write(new))
+    let mut writer = BackupWorker::start(&repository, Ask::Write(new))
         .await
         .map_err(repository_error)?;
     let before = writer.sizes().await.map_err(repository_error)?;
     let since = |name: &str, disk: &SealedDisk| {
-        backups::changes_since(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
+        backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
     let readers = disks.read(&sealed, since).await?;
-    let read_bytes = readers.iter().map(|(_, reader, _)| reader.left_bytes()).sum();
+    let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     job.step(format!("uploading disks to {target}"), read_bytes);
     for (name, data) in files {
-        writer.send(&Frame::File(name), &data).await.map_err(repository_error)?;
+        writer
+            .send(&WorkerFrame::File(name), &data)
+            .await
+            .map_err(repository_error)?;
     }
     for (name, reader, is_incremental) in readers {
         writer
-            .send(&Frame::Disk { name, is_incremental }, &[])
+            .send(&WorkerFrame::Disk { name, is_incremental }, &[])
             .await
             .map_err(repository_error)?;
         send_blocks(job, reader, &mut writer).await?;
@@ -71,7 +78,7 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     };
     job.commit(|view| {
         Ok(edit_state(view, vm, target, |state| {
-            note_success(view, state, &last, plan)
+            record_success(view, state, &last, plan)
         }))
     })
     .await?;
@@ -82,12 +89,12 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
 }
 
-fn describe(vm: VmId, sealed: &Sealed, plan: Option<&ShortName>, last: Option<&LastBackup>) -> NewBackup {
+fn describe(vm: VmId, sealed: &SealedDisks, plan: Option<&ShortName>, last: Option<&LastBackup>) -> NewBackup {
     NewBackup {
         vm,
         name: sealed.spec.name.to_string(),
         plan: plan.cloned(),
-        consistency: sealed.consistency.word().to_owned(),
+        consistency: sealed.consistency.as_str().to_owned(),
         created_at_ms: sealed.at_ms,
         sizes: sealed
             .disks
@@ -98,7 +105,7 @@ fn describe(vm: VmId, sealed: &Sealed, plan: Option<&ShortName>, last: Option<&L
     }
 }
 
-fn note_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, plan: Option<&ShortName>) {
+fn record_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, plan: Option<&ShortName>) {
     (state.last, state.failure) = (Some(last.clone()), None);
     let planned = &mut state.planned_at_ms;
     planned.extend(plan.map(|plan| (plan.clone(), last.created_at_ms)));
@@ -106,33 +113,33 @@ fn note_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, 
 }
 
 /// `problem` is that of the target.
-fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -> String {
-    let (id, added) = (&backup.id[..SHORT_ID], mib(backup.added_bytes));
-    let mut told = vec![format!("backup {id}: {} read, {added} added", mib(read_bytes))];
-    told.push(sealed.consistency.sentence().to_owned());
+fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: String) -> String {
+    let (id, added) = (&backup.id[..SHORT_ID_LEN], format_mib(backup.added_bytes));
+    let mut messages = vec![format!("backup {id}: {} read, {added} added", format_mib(read_bytes))];
+    messages.push(sealed.consistency.description().to_owned());
     let others = sealed
         .spec
         .disks
         .iter()
         .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    told.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
+    messages.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
     if !problem.is_empty() {
-        told.push(format!(
+        messages.push(format!(
             "the backup might not be restorable because the target has a problem: {problem}"
         ));
     }
-    told.join("; ")
+    messages.join("; ")
 }
 
 /// Runs at full speed while the guests of this host leave their disks alone.
-async fn send_blocks(job: &DiskJob, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {
+async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
     let disks = &job.disks;
     let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());
     while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
-        let next_at = began + backups::time_for_block(began.elapsed(), disks.backup_percent());
+        let next_at = began + backups::min_block_time(began.elapsed(), disks.backup_percent());
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
         writer
-            .send(&Frame::Block(start), data)
+            .send(&WorkerFrame::Block(start), data)
             .await
             .map_err(repository_error)?;
         job.advance(block.len());
@@ -146,7 +153,7 @@ async fn send_blocks(job: &DiskJob, mut reader: Reader, writer: &mut Worker) -> 
 }
 
 async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
-    let wanted = job.backend().cache.read(|view| {
+    let expiry = job.backend().cache.read(|view| {
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view
             .backup_plans
@@ -156,20 +163,20 @@ async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Short
             .keep;
         Some((target.repository.clone(), Ask::Expire { vm, plan, keep }))
     });
-    let Some((repository, request)) = wanted else {
+    let Some((repository, request)) = expiry else {
         return Ok(());
     };
     job.step("deleting expired backups", 0);
     let expired = async {
-        Worker::start(&repository, request)
+        BackupWorker::start(&repository, request)
             .await
             .map_err(repository_error)?
-            .done()
+            .wait_done()
             .await
             .map_err(repository_error)
     };
     expired.await.map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
-        refused(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
+        rejection_error(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
     })
 }

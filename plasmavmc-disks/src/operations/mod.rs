@@ -12,41 +12,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt;
-use plasmavmc_api::backups::refused;
+use plasmavmc_api::backups::rejection_error;
 use plasmavmc_api::caller::Caller;
-use plasmavmc_api::requests::Asked;
-use plasmavmc_api::vms::act::{Order, act};
+use plasmavmc_api::requests::IdempotencyKey;
+use plasmavmc_api::vms::action::{VmActionRequest, act};
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::backups as plans;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::interrupted;
-use plasmavmc_core::snapshots::{expire_replaced, left_off};
+use plasmavmc_core::snapshots::{expire_replaced, vms_to_restart};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_storage::backups::BackupError;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
-use plasmavmc_store::{Running, Transaction, new_operation_id};
-use plasmavmc_types::{DiskWork, OperationId, OperationKind, RepositoryWork, Role, Task, VmId};
+use plasmavmc_store::{RunningOperation, Transaction, new_operation_id};
+use plasmavmc_types::{DiskTask, OperationId, OperationKind, RepositoryTask, Role, Task, VmId};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::layers::Disks;
+use crate::layers::DiskManager;
 
 /// How often plans are looked at.
 const TICK: Duration = Duration::from_secs(1);
 
 /// For a forced stop, or the beginning of a start.
-const ORDER_WITHIN: Duration = Duration::from_secs(120);
+const VM_ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An operation on disks or a repository that this host runs. Clones share it.
 #[derive(Debug, Clone)]
 pub struct DiskJob {
     backend: Backend,
-    pub disks: Disks,
+    pub disks: DiskManager,
     pub id: OperationId,
-    pub running: Arc<Running>,
+    pub running: Arc<RunningOperation>,
 }
 
 impl DiskJob {
-    pub fn new(backend: &Backend, disks: &Disks, running: Running) -> Self {
+    pub fn new(backend: &Backend, disks: &DiskManager, running: RunningOperation) -> Self {
         Self {
             backend: backend.clone(),
             disks: disks.clone(),
@@ -84,38 +84,45 @@ impl DiskJob {
 
 pub async fn run(job: DiskJob, task: Task) {
     // The record of the operation has the outcome.
-    let _ = job.run(carry_out(&job, &task)).await;
+    let _ = job.run(execute(&job, &task)).await;
 }
 
-/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`plasmavmc_core::snapshots::note_order`].
-pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, job: Option<OperationId>) -> Result<(), ApiError> {
+/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`plasmavmc_core::snapshots::track_stopped_by`].
+pub async fn request_vm_action(
+    backend: &Backend,
+    vm: VmId,
+    kind: OperationKind,
+    job: Option<OperationId>,
+) -> Result<(), ApiError> {
     let waits = matches!(kind, OperationKind::Stop { .. });
-    let order = Order {
+    let order = VmActionRequest {
         force_delete: true,
         job,
-        ..Order::new(vm.to_string(), kind, waits, 0)
+        ..VmActionRequest::new(vm.to_string(), kind, waits, 0)
     };
-    order_as_admin(backend, order).await
+    request_as_admin(backend, order).await
 }
 
-pub async fn order_as_admin(backend: &Backend, order: Order) -> Result<(), ApiError> {
+pub async fn request_as_admin(backend: &Backend, order: VmActionRequest) -> Result<(), ApiError> {
     let caller = Caller {
-        deadline: Instant::now() + ORDER_WITHIN,
+        deadline: Instant::now() + VM_ACTION_TIMEOUT,
         role: Role::Admin,
     };
-    act(backend, order, Asked::new("", "", &())?, caller).await.map(drop)
+    act(backend, order, IdempotencyKey::new("", "", &())?, caller)
+        .await
+        .map(drop)
 }
 
 /// Begins what backup plans want, and removes what has expired.
-pub async fn schedule(backend: Backend) {
+pub async fn run_scheduler(backend: Backend) {
     let backend = &backend;
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
         ticks.tick().await;
-        for (vm, job) in backend.cache.read(|view| left_off(view, backend.host)) {
-            if let Err(error) = restore::start_again(backend, vm, job).await {
+        for (vm, job) in backend.cache.read(|view| vms_to_restart(view, backend.host)) {
+            if let Err(error) = restore::restart_vm(backend, vm, job).await {
                 tracing::debug!(%vm, %error, "VM restart is still pending");
             }
         }
@@ -127,29 +134,31 @@ pub async fn schedule(backend: Backend) {
             tracing::debug!(%error, "removal of replaced disks postponed");
         }
         // Whatever keeps backups from beginning shows when they are overdue.
-        if let Err(error) = follow_plans(backend).await {
+        if let Err(error) = start_due_job(backend).await {
             tracing::debug!(%error, "failed to start a scheduled operation");
         }
         for vm in backend
             .cache
             .read(|view| plans::expired_vms(view, backend.host, wall_ms()))
         {
-            if let Err(error) = order(backend, vm, OperationKind::Delete, None).await {
+            if let Err(error) = request_vm_action(backend, vm, OperationKind::Delete, None).await {
                 tracing::debug!(%vm, %error, "deletion of a temporary VM postponed");
             }
         }
     }
 }
 
-async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
-    let due = |view: &ClusterView| plans::due(view, backend.host, wall_ms(), |zone| utc_offset_s(zone).unwrap_or(0));
+async fn start_due_job(backend: &Backend) -> Result<(), ApiError> {
+    let due = |view: &ClusterView| {
+        plans::next_due_task(view, backend.host, wall_ms(), |zone| utc_offset_s(zone).unwrap_or(0))
+    };
     let is_due = backend.cache.read(|view| due(view).is_some());
     let decide = |view: &ClusterView| {
         let Some(task) = due(view) else { return Ok(None) };
         let write = backend.admit(view, new_operation_id(), task.clone(), backend.host)?;
         Ok(Some(match &task {
             Task::Repository { target, work } => plans::edit_target(view, target, write, |it| match work {
-                RepositoryWork::Prune => it.pruned_at_ms = wall_ms(),
+                RepositoryTask::Prune => it.pruned_at_ms = wall_ms(),
                 _ => it.checked_at_ms = Some(wall_ms()),
             }),
             _ => write,
@@ -159,23 +168,25 @@ async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
 }
 
 /// Returns what the job has achieved, for people.
-async fn carry_out(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
+async fn execute(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
     match task {
         Task::Disks { vm, name, work } => match work {
-            DiskWork::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
-            DiskWork::Revert { snapshot } => snapshots::revert(job, *vm, snapshot).await,
-            DiskWork::Backup { target, plan } => backups::write(job, *vm, target, plan.as_ref()).await,
-            DiskWork::Restore { target, backup } => restore::in_place(job, *vm, target, backup).await,
-            DiskWork::Recreate {
+            DiskTask::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
+            DiskTask::Revert { snapshot } => snapshots::revert(job, *vm, snapshot).await,
+            DiskTask::Backup { target, plan } => backups::write(job, *vm, target, plan.as_ref()).await,
+            DiskTask::Restore { target, backup } => restore::restore_in_place(job, *vm, target, backup).await,
+            DiskTask::Recreate {
                 target,
                 backup,
                 start,
                 succeeds,
-            } => restore::anew(job, (*vm, name), (target, backup), *start, *succeeds).await,
-            DiskWork::Open { target, backup } => restore::temporary(job, (*vm, name), (target, backup)).await,
-            DiskWork::Test { target } => restore::test(job, *vm, target).await,
+            } => restore::restore_as_new_vm(job, (*vm, name), (target, backup), *start, *succeeds).await,
+            DiskTask::Open { target, backup } => {
+                restore::restore_as_temporary_vm(job, (*vm, name), (target, backup)).await
+            }
+            DiskTask::Test { target } => restore::test_backup(job, *vm, target).await,
             // The call that has their stream runs these.
-            DiskWork::Export | DiskWork::Import => Err(interrupted().into()),
+            DiskTask::Export | DiskTask::Import => Err(interrupted().into()),
         },
         Task::Repository { target, work } => repository::maintain(job, target, *work).await,
         _ => Err(interrupted().into()),
@@ -192,5 +203,5 @@ pub fn repository_error(error: BackupError) -> ApiError {
         BackupError::Damaged(_) => (Code::FailedPrecondition, "REPOSITORY_DAMAGED"),
         BackupError::Worker(_) => (Code::Internal, "WORKER_FAILED"),
     };
-    refused(code, reason, error.to_string())
+    rejection_error(code, reason, error.to_string())
 }

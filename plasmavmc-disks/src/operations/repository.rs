@@ -3,33 +3,38 @@
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::targets::repository;
 use plasmavmc_core::backups;
-use plasmavmc_storage::backups::{Request, Worker};
+use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{BackupTarget, RepositoryWork, ShortName};
+use plasmavmc_types::{BackupTarget, RepositoryTask, ShortName};
 
 use super::{DiskJob, repository_error};
 
-pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryWork) -> Result<String, ApiError> {
-    let (request, step, done, word) = match work {
-        RepositoryWork::Prune => (
-            Request::Prune,
+pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, ApiError> {
+    let (request, step, done, problem_prefix) = match work {
+        RepositoryTask::Prune => (
+            WorkerRequest::Prune,
             "pruning unused data",
             "unused data pruned",
             "its pruning",
         ),
-        RepositoryWork::Check { reads_data } => {
-            let (done, word) = match reads_data {
+        RepositoryTask::Check { reads_data } => {
+            let (done, problem_prefix) = match reads_data {
                 true => ("no errors found", "its "),
                 false => ("no errors found in the metadata; the data was not read", "its check"),
             };
-            (Request::Check { reads_data }, "checking the repository", done, word)
+            (
+                WorkerRequest::Check { reads_data },
+                "checking the repository",
+                done,
+                problem_prefix,
+            )
         }
-        RepositoryWork::WeeklyCheck => {
+        RepositoryTask::WeeklyCheck => {
             let (part, parts) = (backups::part_to_check(wall_ms()), backups::CHECK_PARTS);
             let done = "no errors found in the metadata or the sampled data";
             (
-                Request::CheckPart { part, parts },
+                WorkerRequest::CheckPart { part, parts },
                 "checking the repository",
                 done,
                 "its check",
@@ -38,18 +43,23 @@ pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryWork) -
     };
     job.step(step, 0);
     job.backend().catch_up().await?;
-    if work == RepositoryWork::Prune && job.backend().cache.read(|view| backups::is_written(view, target)) {
+    if work == RepositoryTask::Prune
+        && job
+            .backend()
+            .cache
+            .read(|view| backups::is_backup_running(view, target))
+    {
         return Ok("postponed because a backup is in progress".to_owned());
     }
-    Worker::start(&repository(job.backend(), target)?, request)
+    BackupWorker::start(&repository(job.backend(), target)?, request)
         .await
         .map_err(repository_error)?
-        .done()
+        .wait_done()
         .await
         .map_err(repository_error)?;
     // Only a check that reads as much shows that the damage is gone which a check has found.
     let clear = |target: &mut BackupTarget| {
-        if target.problem.starts_with(word) {
+        if target.problem.starts_with(problem_prefix) {
             target.problem.clear();
         }
     };

@@ -4,44 +4,44 @@
 
 use std::time::Duration;
 
-use plasmavmc_api::backups::restore::{NewVm, check_fit, host_of, last_backup};
-use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
-use plasmavmc_api::backups::{refused, settings, targets};
-use plasmavmc_api::vms::act::Order;
+use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, host_status, last_backup};
+use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_state};
+use plasmavmc_api::backups::{rejection_error, settings, targets};
+use plasmavmc_api::vms::action::VmActionRequest;
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::restored::{Predecessor, Purpose};
+use plasmavmc_core::backups::restored::{Predecessor, RestoreMode};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots;
-use plasmavmc_core::snapshots::AtHome;
+use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_storage::backups::{BackupError, Frame, Request, Worker};
+use plasmavmc_storage::backups::{BackupError, BackupWorker, WorkerFrame, WorkerRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, ObservedState, OperationId, OperationKind,
-    ReplacedDisks, Saved, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
+    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootedBackup, Disk, ObservedState, OperationId,
+    OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
-use super::{DiskJob, order, order_as_admin, repository_error};
+use super::{DiskJob, repository_error, request_as_admin, request_vm_action};
 use crate::layers::{DisksError, Staging};
 
 /// From a forced stop until the copies of the disks say that nothing runs.
-const OFF_WITHIN: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A guest without its network waits for that for some minutes, and may check its file systems.
-const BOOTS_WITHIN: Duration = Duration::from_secs(900);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
-async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(Worker, Saved), ApiError> {
+async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(BackupWorker, BackupManifest), ApiError> {
     let id = id.to_owned();
-    let mut reader = Worker::start(
+    let mut reader = BackupWorker::start(
         &targets::repository(backend, target)?,
-        Request::Read { id, with_disks: true },
+        WorkerRequest::Read { id, with_disks: true },
     )
     .await
     .map_err(repository_error)?;
-    let mut saved = reader.saved().await.map_err(repository_error)?;
+    let mut saved = reader.read_manifest().await.map_err(repository_error)?;
     saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
     Ok((reader, saved))
 }
@@ -49,36 +49,40 @@ async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(Worker
 /// Deletes the VM of a dead host. Reading a backup may have taken hours, so the host may be back.
 async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError> {
     backend.catch_up().await?;
-    if let (host, true) = backend.cache.read(|view| host_of(view, old)) {
+    if let (host, true) = backend.cache.read(|view| host_status(view, old)) {
         let message = format!("host {host} came back online during the restore, so its VM was left unchanged");
-        return Err(refused(Code::FailedPrecondition, "HOST_ALIVE", message));
+        return Err(rejection_error(Code::FailedPrecondition, "HOST_ALIVE", message));
     }
-    let deletion = Order {
+    let deletion = VmActionRequest {
         force_delete: true,
         // They are newer than the backup, should their host come back.
         keep_disks: true,
-        ..Order::new(old.to_string(), OperationKind::Delete, false, 0)
+        ..VmActionRequest::new(old.to_string(), OperationKind::Delete, false, 0)
     };
-    order_as_admin(backend, deletion).await
+    request_as_admin(backend, deletion).await
 }
 
 /// Writes the disks and the small files of a backup beside those of a VM.
-async fn stage(job: &DiskJob, (mut reader, saved): (Worker, &Saved), vm: (VmId, &VmSpec)) -> Result<(), ApiError> {
+async fn stage(
+    job: &DiskJob,
+    (mut reader, saved): (BackupWorker, &BackupManifest),
+    vm: (VmId, &VmSpec),
+) -> Result<(), ApiError> {
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
     let mut staging: Staging = job.disks.stage(vm, job.id, is_saved, saved.backup.data_bytes).await?;
     job.step(
-        format!("reading backup {}", &saved.backup.id[..SHORT_ID]),
+        format!("reading backup {}", &saved.backup.id[..SHORT_ID_LEN]),
         saved.backup.data_bytes,
     );
     let mut disk = String::new();
     loop {
         match reader.receive().await.map_err(repository_error)? {
-            (Frame::Disk { name, .. }, _) => disk = name,
-            (Frame::Block(start), data) => {
+            (WorkerFrame::Disk { name, .. }, _) => disk = name,
+            (WorkerFrame::Block(start), data) => {
                 staging.write(&disk, start, &data).await?;
                 job.advance(data.len());
             }
-            (Frame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
+            (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
             (other, _) => {
                 return Err(repository_error(BackupError::Worker(format!(
                     "unexpected message {other:?}"
@@ -88,16 +92,16 @@ async fn stage(job: &DiskJob, (mut reader, saved): (Worker, &Saved), vm: (VmId, 
     }
 }
 
-pub async fn in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
+pub async fn restore_in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup).await?;
     let spec = job.backend().cache.read(|view| {
-        let home = AtHome::of(view, vm)?;
-        check_fit(&home, &saved).map(|()| home.record.value.spec().clone())
+        let vm_disks = VmDisks::resolve(view, vm)?;
+        check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
     stage(job, (reader, &saved), (vm, &spec)).await?;
     let started = replace_disks(job, vm, |_| Ok(Vec::new())).await?;
     let newer = spec
-        .written_disks()
+        .writable_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
     let newer = newer.map(|disk| format!("disk {} is not in the backup and was left unchanged", disk.name));
     Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
@@ -113,33 +117,34 @@ pub async fn replace_disks(
     job.step("replacing disks", 0);
     let id = job.id;
     // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
-    job.running.finish_anyway();
+    job.running.make_irrevocable();
     let operation = job.clone();
     let replaces = task::spawn(async move {
         let (backend, disks) = (operation.backend(), &operation.disks);
-        let decide =
-            |view: &ClusterView| Ok::<_, ApiError>(disks.at_home(view, vm)?.replace(id, snapshots(view)?, wall_ms()));
+        let decide = |view: &ClusterView| {
+            Ok::<_, ApiError>(disks.local_disks(view, vm)?.replace(id, snapshots(view)?, wall_ms()))
+        };
         backend.catch_up().await?;
-        let is_on = |view: &ClusterView| Ok::<_, ApiError>(AtHome::of(view, vm)?.is_meant_to_run());
+        let is_on = |view: &ClusterView| Ok::<_, ApiError>(VmDisks::resolve(view, vm)?.should_run());
         let was_on = backend.cache.read(|view| decide(view).and_then(|_| is_on(view)))?;
         let replaced = async {
             if was_on {
-                order(backend, vm, OperationKind::Stop { force: true }, Some(id)).await?;
+                request_vm_action(backend, vm, OperationKind::Stop { force: true }, Some(id)).await?;
             }
             // If it is not off by then, the commit says so.
-            let _ = timeout(OFF_WITHIN, backend.wait_for(|view| decide(view).transpose())).await;
+            let _ = timeout(STOP_TIMEOUT, backend.wait_for(|view| decide(view).transpose())).await;
             operation
-                .commit(|view| decide(view)?.ok_or_else(|| DisksError::Unsteady.into()))
+                .commit(|view| decide(view)?.ok_or_else(|| DisksError::VmInTransition.into()))
                 .await?;
             Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
         };
         let replaced = replaced.await;
         let is_noted = backend
             .cache
-            .read(|view| snapshots::of(view, vm).stopped_by == Some(id));
+            .read(|view| snapshots::restore_points(view, vm).stopped_by == Some(id));
         match is_noted {
             true => replaced
-                .and(start_again(backend, vm, id).await)
+                .and(restart_vm(backend, vm, id).await)
                 .map(|()| "the VM is restarting"),
             false => replaced.map(|()| "the VM remains stopped"),
         }
@@ -155,13 +160,13 @@ pub async fn replace_disks(
 }
 
 /// Starts a VM that this job has switched off. Unless that is refused for good, a failure leaves it to be tried again.
-pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Result<(), ApiError> {
-    let started = order(backend, vm, OperationKind::Start, Some(job)).await;
+pub async fn restart_vm(backend: &Backend, vm: VmId, job: OperationId) -> Result<(), ApiError> {
+    let started = request_vm_action(backend, vm, OperationKind::Start, Some(job)).await;
     if let Err(ApiError::Rejected(refused)) = &started
         && refused.code != Code::Aborted
         && refused.reason != "VM_STOPPING"
     {
-        let is_noted = |view: &ClusterView| snapshots::of(view, vm).stopped_by == Some(job);
+        let is_noted = |view: &ClusterView| snapshots::restore_points(view, vm).stopped_by == Some(job);
         let forget = |view: &ClusterView| snapshots::edit(view, vm, |points| points.stopped_by = None);
         backend
             .change(|view| Ok(forget(view).filter(|_| is_noted(view))))
@@ -171,7 +176,7 @@ pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Resul
 }
 
 /// Stores a new VM whose disks the job has prepared on this host.
-pub async fn create(
+pub async fn create_vm(
     job: &DiskJob,
     start: bool,
     predecessor: Option<&Predecessor>,
@@ -189,7 +194,7 @@ pub async fn create(
     .await?;
     job.disks.finish_replacement(vm).await?;
     if start {
-        order(backend, vm, OperationKind::Start, None).await
+        request_vm_action(backend, vm, OperationKind::Start, None).await
     } else {
         Ok(())
     }
@@ -198,18 +203,18 @@ pub async fn create(
 /// Makes a VM from a backup. Returns what is different about it.
 async fn recreate(
     job: &DiskJob,
-    opened: (Worker, &Saved),
-    mut vm: NewVm<'_>,
+    opened: (BackupWorker, &BackupManifest),
+    mut vm: VmRestore<'_>,
     start: bool,
 ) -> Result<Vec<String>, ApiError> {
-    let (backend, saved): (&Backend, &Saved) = (job.backend(), opened.1);
+    let (backend, saved): (&Backend, &BackupManifest) = (job.backend(), opened.1);
     let (with_images, _) = backend.cache.read(|view| vm.record(view, saved))?;
-    backend.look(|view, heard| restored::host_for(view, heard, &with_images, Some(backend.host)))?;
+    backend.read_with_heartbeats(|view, heard| restored::choose_host(view, heard, &with_images, Some(backend.host)))?;
     // The only host with an image may be dead. A backup has all data of its disks.
     vm.uses_images = job.disks.fetch_images(with_images.spec()).await.is_ok();
     let (first, notes) = backend.cache.read(|view| vm.record(view, saved))?;
     stage(job, opened, (vm.id, first.spec())).await?;
-    if let Some(old) = backend.cache.read(|view| vm.to_delete(view).map(VmRecord::id)) {
+    if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
         delete_predecessor(backend, old).await?;
     }
     // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
@@ -217,12 +222,12 @@ async fn recreate(
         let (record, _) = vm.record(view, saved)?;
         (record.spec().disks == first.spec().disks)
             .then_some(record)
-            .ok_or_else(|| DisksError::Unsteady.into())
+            .ok_or_else(|| DisksError::VmInTransition.into())
     };
-    create(job, start, vm.predecessor, record).await.map(|()| notes)
+    create_vm(job, start, vm.predecessor, record).await.map(|()| notes)
 }
 
-pub async fn anew(
+pub async fn restore_as_new_vm(
     job: &DiskJob,
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
@@ -231,14 +236,14 @@ pub async fn anew(
 ) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup).await?;
     let purpose = if succeeds || saved.backup.vm == vm.0 {
-        Purpose::Same
+        RestoreMode::Original
     } else {
-        Purpose::Copy
+        RestoreMode::Copy
     };
     let predecessor = succeeds.then(|| job.backend().cache.read(|view| Predecessor::of(view, saved.backup.vm)));
-    let new = NewVm::new(vm, purpose).after(predecessor.as_ref());
-    let mut told = recreate(job, (reader, &saved), new, start).await?;
-    told.insert(
+    let new = VmRestore::new(vm, purpose).with_predecessor(predecessor.as_ref());
+    let mut messages = recreate(job, (reader, &saved), new, start).await?;
+    messages.insert(
         0,
         if start {
             "the VM is starting"
@@ -247,37 +252,43 @@ pub async fn anew(
         }
         .to_owned(),
     );
-    Ok(told.join("; "))
+    Ok(messages.join("; "))
 }
 
-pub async fn temporary(
+pub async fn restore_as_temporary_vm(
     job: &DiskJob,
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
 ) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup).await?;
-    let mut told = recreate(job, (reader, &saved), NewVm::new(vm, Purpose::Open), true).await?;
-    told.insert(
+    let mut messages = recreate(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
+    messages.insert(
         0,
         "the VM is starting without a network and will be deleted after a day".to_owned(),
     );
-    Ok(told.join("; "))
+    Ok(messages.join("; "))
 }
 
 /// The VM of the test is deleted once the job has ended, however it ends.
-pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
+pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
     let backend = job.backend();
-    let failed = |why: String| refused(Code::FailedPrecondition, "NOT_BOOTED", why);
+    let failed = |why: String| rejection_error(Code::FailedPrecondition, "NOT_BOOTED", why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
     let (reader, saved) = open(backend, target, &last.id).await?;
-    if settings::record_in(&saved)?.spec().agent == AgentPolicy::None {
+    if settings::saved_record(&saved)?.spec().agent == AgentPolicy::None {
         return Err(failed(
             "the VM has no guest agent, which is required to verify that it boots".to_owned(),
         ));
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
-    let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID]))?;
-    recreate(job, (reader, &saved), NewVm::new((copy, &name), Purpose::Test), true).await?;
+    let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN]))?;
+    recreate(
+        job,
+        (reader, &saved),
+        VmRestore::new((copy, &name), RestoreMode::Test),
+        true,
+    )
+    .await?;
     job.step(format!("booting the backup as VM {name} without a network"), 0);
     let outcome = |view: &ClusterView| {
         let Some(known) = view.vms.get(&copy) else {
@@ -293,10 +304,10 @@ pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String,
     let late = || {
         failed(format!(
             "timed out after {} s waiting for the guest agent or the readiness check",
-            BOOTS_WITHIN.as_secs()
+            BOOT_TIMEOUT.as_secs()
         ))
     };
-    let how = timeout(BOOTS_WITHIN, backend.wait_for(outcome))
+    let how = timeout(BOOT_TIMEOUT, backend.wait_for(outcome))
         .await
         .map_err(|_| late())???;
     let booted = BootedBackup {
@@ -306,5 +317,5 @@ pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String,
     };
     let note = |state: &mut BackupState| (state.booted, state.test_failure) = (Some(booted.clone()), None);
     job.commit(|view| Ok(edit_state(view, vm, target, note))).await?;
-    Ok(format!("backup {} boots: {how}", &last.id[..SHORT_ID]))
+    Ok(format!("backup {} boots: {how}", &last.id[..SHORT_ID_LEN]))
 }

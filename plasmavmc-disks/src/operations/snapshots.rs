@@ -27,24 +27,28 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
     };
     let add = |view: &ClusterView| {
         // A migration that has begun since may not have taken the new layers along.
-        let home = job.disks.at_home(view, vm)?;
-        Ok(home.edit(|points| points.snapshots.push(snapshot.clone())))
+        let vm_disks = job.disks.local_disks(view, vm)?;
+        Ok(vm_disks.edit(|points| points.snapshots.push(snapshot.clone())))
     };
     job.commit(add).await?;
-    let mut told = vec![sealed.consistency.sentence().to_owned()];
+    let mut messages = vec![sealed.consistency.description().to_owned()];
     if sealed.spec.is_replicated() && !sealed.on_replicas {
-        told.push("no replica was in sync, so only this host has the snapshot".to_owned());
+        messages.push("no replica was in sync, so only this host has the snapshot".to_owned());
     }
     let others = sealed
         .spec
-        .written_disks()
+        .writable_disks()
         .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    told.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
-    Ok(told.join("; "))
+    messages.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
+    Ok(messages.join("; "))
 }
 
 pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
-    if let Some(replaced) = job.backend().cache.read(|view| snapshots::replaced(view, vm, name)) {
+    if let Some(replaced) = job
+        .backend()
+        .cache
+        .read(|view| snapshots::replaced_disks(view, vm, name))
+    {
         job.disks.stage_undo(vm, job.id, &replaced).await?;
         return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
     }
@@ -53,7 +57,7 @@ pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String,
     // It may be deleted at any time.
     let name = name.clone();
     let up_to_it = move |view: &ClusterView| {
-        let mut snapshots = snapshots::of(view, vm).snapshots;
+        let mut snapshots = snapshots::restore_points(view, vm).snapshots;
         snapshots.truncate(snapshots::find(view, vm, &name)?.0 + 1);
         Ok(snapshots)
     };

@@ -3,37 +3,39 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
-use plasmavmc_api::backups::{jobs, mib};
-use plasmavmc_api::transfer::{Output, SILENT, broke_off, id_in, imported, next};
+use plasmavmc_api::backups::{format_mib, jobs};
+use plasmavmc_api::transfer::{
+    IDLE_TIMEOUT, TransferStream, admit_import, client_disconnected, next_message, parse_vm_id,
+};
 use plasmavmc_api::{ApiError, Backend, operations};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_storage::content::is_zero;
-use plasmavmc_types::{DiskWork, Task, VmId};
+use plasmavmc_types::{DiskTask, Task, VmId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::DiskJob;
-use super::restore::create;
-use crate::layers::{Disks, DisksError, UEFI_VARS};
+use super::restore::create_vm;
+use crate::layers::{DiskManager, DisksError, UEFI_VARS};
 
-const PIECE_BYTES: usize = 512 * 1024;
+const CHUNK_BYTES: usize = 512 * 1024;
 
-type Answers<T> = mpsc::Sender<Result<T, Status>>;
+type ResponseSender<T> = mpsc::Sender<Result<T, Status>>;
 
-async fn answer<T>(answers: &Answers<T>, message: T) -> Result<(), ApiError> {
-    timeout(SILENT, answers.send(Ok(message)))
+async fn respond<T>(responses: &ResponseSender<T>, message: T) -> Result<(), ApiError> {
+    timeout(IDLE_TIMEOUT, responses.send(Ok(message)))
         .await
         .ok()
         .and_then(Result::ok)
-        .ok_or_else(broke_off)
+        .ok_or_else(client_disconnected)
 }
 
 /// Stores an operation that a stream of this process carries out.
 async fn begin(
-    disks: &Disks,
+    disks: &DiskManager,
     backend: &Backend,
     task: impl Fn(&ClusterView) -> Result<Task, ApiError> + Send + Sync,
 ) -> Result<DiskJob, ApiError> {
@@ -43,31 +45,31 @@ async fn begin(
     Ok(DiskJob::new(backend, disks, running.await?))
 }
 
-pub async fn import_here(
-    disks: &Disks,
+pub async fn import_vm(
+    disks: &DiskManager,
     backend: &Backend,
     mut input: Streaming<ImportVmRequest>,
-) -> Result<Output<ImportVmResponse>, ApiError> {
-    let first = next(&mut input).await?;
-    let (vm, voters) = (id_in(&first)?, *backend.voters.borrow());
+) -> Result<TransferStream<ImportVmResponse>, ApiError> {
+    let first = next_message(&mut input).await?;
+    let (vm, voters) = (parse_vm_id(&first)?, *backend.voters.borrow());
     let task = |view: &ClusterView| {
         let (name, work) = (
-            imported(view, voters, vm, &first)?.spec().name.clone(),
-            DiskWork::Import,
+            admit_import(view, voters, vm, &first)?.spec().name.clone(),
+            DiskTask::Import,
         );
         Ok(Task::Disks { vm, name, work })
     };
-    let (job, (answers, answered)) = (begin(disks, backend, task).await?, mpsc::channel(1));
+    let (job, (responses, receiver)) = (begin(disks, backend, task).await?, mpsc::channel(1));
     backend.engine.spawn(async move {
-        let ended = job.run(receive(&job, (vm, voters), (first, input), &answers)).await;
+        let ended = job.run(receive(&job, (vm, voters), (first, input), &responses)).await;
         let last = ended.and_then(|()| confirmation(&job));
-        let _ = timeout(SILENT, answers.send(last.map_err(Status::from))).await;
+        let _ = timeout(IDLE_TIMEOUT, responses.send(last.map_err(Status::from))).await;
     });
-    Ok(ReceiverStream::new(answered).boxed())
+    Ok(ReceiverStream::new(receiver).boxed())
 }
 
 fn confirmation(job: &DiskJob) -> Result<ImportVmResponse, ApiError> {
-    let operation = Some(operations::shown(job.backend(), job.id)?);
+    let operation = Some(operations::get_cached(job.backend(), job.id)?);
     Ok(ImportVmResponse { operation })
 }
 
@@ -75,12 +77,12 @@ async fn receive(
     job: &DiskJob,
     (vm, voters): (VmId, usize),
     (first, mut input): (ImportVmRequest, Streaming<ImportVmRequest>),
-    answers: &Answers<ImportVmResponse>,
+    responses: &ResponseSender<ImportVmResponse>,
 ) -> Result<String, ApiError> {
     let spec = job
         .backend()
         .cache
-        .read(|view| imported(view, voters, vm, &first))?
+        .read(|view| admit_import(view, voters, vm, &first))?
         .spec()
         .clone();
     let mut staging = job.disks.stage((vm, &spec), job.id, |_| true, 0).await?;
@@ -100,49 +102,51 @@ async fn receive(
         }
         if message.confirm {
             // The client is about to stop the original, so what would refuse the VM at the end refuses it now.
-            job.backend().cache.read(|view| imported(view, voters, vm, &first))?;
-            answer(answers, confirmation(job)?).await?;
+            job.backend()
+                .cache
+                .read(|view| admit_import(view, voters, vm, &first))?;
+            respond(responses, confirmation(job)?).await?;
         }
-        message = next(&mut input).await?;
+        message = next_message(&mut input).await?;
     }
     staging.finish(files).await?;
     let start = first.vm.as_ref().is_some_and(|vm| !vm.powered_off);
     let record = |view: &ClusterView| {
-        let record = imported(view, voters, vm, &first)?;
+        let record = admit_import(view, voters, vm, &first)?;
         (record.spec().disks == spec.disks)
             .then_some(record)
-            .ok_or_else(|| DisksError::Unsteady.into())
+            .ok_or_else(|| DisksError::VmInTransition.into())
     };
-    create(job, start, None, record).await?;
-    Ok(format!("{} received", mib(received_bytes)))
+    create_vm(job, start, None, record).await?;
+    Ok(format!("{} received", format_mib(received_bytes)))
 }
 
-pub async fn export_here(
-    disks: &Disks,
+pub async fn export_vm(
+    disks: &DiskManager,
     backend: &Backend,
     request: &ExportVmRequest,
-) -> Result<Output<ExportVmResponse>, ApiError> {
+) -> Result<TransferStream<ExportVmResponse>, ApiError> {
     let vm = request.id.parse()?;
     let job = begin(disks, backend, |view| {
-        disks.at_home(view, vm)?;
-        jobs::task_of(view, vm, DiskWork::Export)
+        disks.local_disks(view, vm)?;
+        jobs::disk_task(view, vm, DiskTask::Export)
     });
-    let (job, (answers, answered)) = (job.await?, mpsc::channel(4));
+    let (job, (responses, receiver)) = (job.await?, mpsc::channel(4));
     backend.engine.spawn(async move {
-        let last = job.run(send(&job, vm, &answers)).await.map(|()| ExportVmResponse {
+        let last = job.run(send(&job, vm, &responses)).await.map(|()| ExportVmResponse {
             is_complete: true,
             ..ExportVmResponse::default()
         });
-        let _ = timeout(SILENT, answers.send(last.map_err(Status::from))).await;
+        let _ = timeout(IDLE_TIMEOUT, responses.send(last.map_err(Status::from))).await;
     });
-    Ok(ReceiverStream::new(answered).boxed())
+    Ok(ReceiverStream::new(receiver).boxed())
 }
 
-async fn send(job: &DiskJob, vm: VmId, answers: &Answers<ExportVmResponse>) -> Result<String, ApiError> {
+async fn send(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmResponse>) -> Result<String, ApiError> {
     let disks = &job.disks;
     let sealed = disks.seal(vm, job.id, false).await?;
     let readers = disks.read(&sealed, |_, _| None).await?;
-    let data_bytes = readers.iter().map(|(_, reader, _)| reader.left_bytes()).sum();
+    let data_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     let first = ExportVmResponse {
         sizes: sealed
             .disks
@@ -150,30 +154,34 @@ async fn send(job: &DiskJob, vm: VmId, answers: &Answers<ExportVmResponse>) -> R
             .map(|(name, disk)| (name.clone(), disk.size_bytes))
             .collect(),
         data_bytes,
-        consistency: sealed.consistency.word().to_owned(),
+        consistency: sealed.consistency.as_str().to_owned(),
         uefi_vars: disks
-            .small_files(vm, &sealed.spec)
+            .firmware_state_files(vm, &sealed.spec)
             .await?
             .remove(UEFI_VARS)
             .unwrap_or_default(),
         ..ExportVmResponse::default()
     };
-    answer(answers, first).await?;
+    respond(responses, first).await?;
     job.step("sending disks", data_bytes);
     for (disk, mut reader, _) in readers {
         while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
-            for (offset, piece) in (start..).step_by(PIECE_BYTES).zip(block.chunks(PIECE_BYTES)) {
+            for (offset, piece) in (start..).step_by(CHUNK_BYTES).zip(block.chunks(CHUNK_BYTES)) {
                 let (disk, data) = (disk.clone(), piece.to_vec());
                 let message = ExportVmResponse {
                     data: Some(DiskData { disk, offset, data }),
                     ..ExportVmResponse::default()
                 };
                 if !is_zero(piece) {
-                    answer(answers, message).await?;
+                    respond(responses, message).await?;
                 }
             }
             job.advance(block.len());
         }
     }
-    Ok(format!("{} read; {}", mib(data_bytes), sealed.consistency.sentence()))
+    Ok(format!(
+        "{} read; {}",
+        format_mib(data_bytes),
+        sealed.consistency.description()
+    ))
 }

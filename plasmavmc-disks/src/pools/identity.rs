@@ -27,7 +27,7 @@ const MAX_FILE_BYTES: u64 = 4096;
 
 /// Content of the file in a pool. Later versions may add fields.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Identity {
+struct PoolIdFile {
     id: PoolId,
 }
 
@@ -43,13 +43,13 @@ pub enum PoolError {
          the pool from now on, remove {}",
         directory.display(),
         found.map_or_else(|| "is not marked as a pool".to_owned(), |found| format!("belongs to a different pool ({found})")),
-        memory.display()
+        id_file.display()
     )]
-    Another {
+    IdMismatch {
         pool: PoolName,
         directory: PathBuf,
         found: Option<PoolId>,
-        memory: PathBuf,
+        id_file: PathBuf,
     },
     #[error("pool {pool} is unavailable: cannot access {}", path.display())]
     Io {
@@ -61,12 +61,12 @@ pub enum PoolError {
 
 /// The pool ids that this host expects.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Memory {
+pub struct ExpectedPoolIds {
     directory: PathBuf,
 }
 
-impl Memory {
-    pub fn in_state(state: &Path) -> Self {
+impl ExpectedPoolIds {
+    pub fn new(state: &Path) -> Self {
         Self {
             directory: state.join("pool-ids"),
         }
@@ -82,7 +82,7 @@ impl Memory {
     }
 
     /// Stores the id of a pool, and replaces any earlier one.
-    pub fn learn(&self, pool: &PoolName, id: PoolId) -> io::Result<()> {
+    pub fn record(&self, pool: &PoolName, id: PoolId) -> io::Result<()> {
         if self.expected(pool) == Some(id) {
             return Ok(());
         }
@@ -97,13 +97,13 @@ impl Memory {
             let (pool, directory) = (pool.clone(), directory.to_owned());
             return Err(PoolError::NoDirectory { pool, directory });
         }
-        let found = read(directory).map_err(failed(pool, directory))?;
+        let found = read(directory).map_err(io_error(pool, directory))?;
         match self.expected(pool) {
-            Some(expected) if found != Some(expected) => Err(PoolError::Another {
+            Some(expected) if found != Some(expected) => Err(PoolError::IdMismatch {
                 pool: pool.clone(),
                 directory: directory.to_owned(),
                 found,
-                memory: self.path(pool),
+                id_file: self.path(pool),
             }),
             _ => Ok(found),
         }
@@ -111,12 +111,12 @@ impl Memory {
 
     /// Like [`Self::check`], for a pool that is about to be used: creates an id if the pool has none, and stores it on
     /// this host.
-    pub fn settle(&self, pool: &PoolName, directory: &Path) -> Result<PoolId, PoolError> {
+    pub fn ensure_id(&self, pool: &PoolName, directory: &Path) -> Result<PoolId, PoolError> {
         let id = match self.check(pool, directory)? {
             Some(id) => id,
-            None => mark(directory).map_err(failed(pool, directory))?,
+            None => create_id(directory).map_err(io_error(pool, directory))?,
         };
-        self.learn(pool, id).map_err(failed(pool, &self.directory))?;
+        self.record(pool, id).map_err(io_error(pool, &self.directory))?;
         Ok(id)
     }
 }
@@ -141,17 +141,17 @@ fn read(directory: &Path) -> io::Result<Option<PoolId>> {
     };
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-    let identity: Identity = serde_json::from_slice(&bytes)?;
+    let identity: PoolIdFile = serde_json::from_slice(&bytes)?;
     Ok(Some(identity.id))
 }
 
 /// Creates an id in the directory. Hosts that do this at the same time get the same id.
-fn mark(directory: &Path) -> io::Result<PoolId> {
+fn create_id(directory: &Path) -> io::Result<PoolId> {
     let marks = directory.join(DIRECTORY);
     fs::create_dir_all(&marks)?;
     let id = PoolId::from_uuid(Uuid::new_v4());
     let (path, unfinished) = (marks.join(FILE), marks.join(format!(".{id}")));
-    write_synced(&unfinished, &serde_json::to_vec(&Identity { id })?)?;
+    write_synced(&unfinished, &serde_json::to_vec(&PoolIdFile { id })?)?;
     let linked = match fs::hard_link(&unfinished, &path) {
         // Not every file system has hard links; only pools that hosts share need them.
         Err(error)
@@ -178,7 +178,7 @@ fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn failed(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
+fn io_error(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
     let (pool, path) = (pool.clone(), path.to_owned());
     move |source| PoolError::Io { pool, path, source }
 }
@@ -194,7 +194,7 @@ mod tests {
         for directory in [&mounted, &bare, &other] {
             fs::create_dir(directory).unwrap();
         }
-        let memory = Memory::in_state(place.path());
+        let memory = ExpectedPoolIds::new(place.path());
         let pool = PoolName::new("nas").unwrap();
         let says = |directory: &Path, words: &str| {
             let error = memory.check(&pool, directory).unwrap_err().to_string();
@@ -204,20 +204,20 @@ mod tests {
         assert_eq!(memory.check(&pool, &bare).unwrap(), None);
         says(&place.path().join("gone"), "does not exist");
 
-        let id = memory.settle(&pool, &mounted).unwrap();
-        assert_eq!(memory.settle(&pool, &mounted).unwrap(), id);
+        let id = memory.ensure_id(&pool, &mounted).unwrap();
+        assert_eq!(memory.ensure_id(&pool, &mounted).unwrap(), id);
         assert_eq!(memory.check(&pool, &mounted).unwrap(), Some(id));
         says(&bare, "is not marked as a pool. Check that it is mounted");
-        assert!(memory.settle(&pool, &bare).is_err());
+        assert!(memory.ensure_id(&pool, &bare).is_err());
         assert_eq!(fs::read_dir(&bare).unwrap().count(), 0);
 
         // Another host has the pool mounted, and this one never had.
-        let newcomer = Memory::in_state(&place.path().join("newcomer"));
-        newcomer.learn(&pool, id).unwrap();
+        let newcomer = ExpectedPoolIds::new(&place.path().join("newcomer"));
+        newcomer.record(&pool, id).unwrap();
         assert!(newcomer.check(&pool, &bare).is_err());
-        assert_eq!(newcomer.settle(&pool, &mounted).unwrap(), id);
+        assert_eq!(newcomer.ensure_id(&pool, &mounted).unwrap(), id);
 
-        newcomer.learn(&pool, mark(&other).unwrap()).unwrap();
+        newcomer.record(&pool, create_id(&other).unwrap()).unwrap();
         assert!(
             newcomer
                 .check(&pool, &mounted)

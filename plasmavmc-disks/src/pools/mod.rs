@@ -15,18 +15,18 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use plasmavmc_kvm::argv::{Medium, PlacedImage};
+use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
 use plasmavmc_kvm::images::layers;
-use plasmavmc_kvm::refused::{Reason, Refused};
-use plasmavmc_store::chain::chain;
-use plasmavmc_types::{DiskLocation, PoolId, PoolName, PoolPlace, VmId, VmSpec, Volume};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_types::{DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
 
-use crate::pools::identity::{Memory, PoolError};
-use crate::pools::storage::Place;
+use crate::pools::identity::{ExpectedPoolIds, PoolError};
+use crate::pools::storage::StorageLocation;
 
 /// A pool of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pool {
+pub struct LocalPool {
     pub directory: PathBuf,
     /// The same directory on every host that has a pool of this name.
     pub is_shared: bool,
@@ -35,95 +35,95 @@ pub struct Pool {
 /// The pools of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pools {
-    pools: BTreeMap<PoolName, Pool>,
-    memory: Memory,
+    pools: BTreeMap<PoolName, LocalPool>,
+    expected_ids: ExpectedPoolIds,
 }
 
 /// Result of a check of the pools.
 #[derive(Debug, Default)]
-pub struct Present {
+pub struct AvailablePools {
     /// Available pools. A pool that is missing or not mounted is not offered.
     pub pools: Vec<PoolName>,
     /// The ids of those pools that are shared with other hosts.
     pub ids: BTreeMap<PoolName, PoolId>,
     /// Their directories and free space.
-    pub places: BTreeMap<PoolName, PoolPlace>,
+    pub locations: BTreeMap<PoolName, PoolInfo>,
     /// Why other pools are not available.
     pub warnings: Vec<String>,
 }
 
-impl Present {
-    pub fn add(&mut self, other: Self) {
+impl AvailablePools {
+    pub fn merge(&mut self, other: Self) {
         self.pools.extend(other.pools);
         self.ids.extend(other.ids);
-        self.places.extend(other.places);
+        self.locations.extend(other.locations);
         self.warnings.extend(other.warnings);
     }
 }
 
 impl Pools {
-    pub fn new(pools: BTreeMap<PoolName, Pool>, state: &Path) -> Self {
-        let memory = Memory::in_state(state);
-        Self { pools, memory }
+    pub fn new(pools: BTreeMap<PoolName, LocalPool>, state: &Path) -> Self {
+        let expected_ids = ExpectedPoolIds::new(state);
+        Self { pools, expected_ids }
     }
 
-    /// Checks which pools are available. `shared` are the pools in which other hosts were seen, and `told` the ids that
+    /// Checks which pools are available. `shared` are the pools in which other hosts were seen, and `peer_ids` the ids that
     /// other hosts report for their shared pools. Accesses the pools, so it may hang with their storage.
-    pub fn present(&self, shared: &BTreeSet<PoolName>, told: &BTreeMap<PoolName, PoolId>) -> Present {
-        let mut present = Present::default();
+    pub fn available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
+        let mut present = AvailablePools::default();
         for (name, pool) in &self.pools {
-            if let Some(id) = told.get(name).filter(|_| pool.is_shared)
-                && let Err(error) = self.memory.learn(name, *id)
+            if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared)
+                && let Err(error) = self.expected_ids.record(name, *id)
             {
                 tracing::warn!(pool = %name, %error, "failed to record the pool ID");
             }
-            let looked = match shared.contains(name) {
-                true => self.memory.settle(name, &pool.directory).map(Some),
-                false => self.memory.check(name, &pool.directory),
+            let checked = match shared.contains(name) {
+                true => self.expected_ids.ensure_id(name, &pool.directory).map(Some),
+                false => self.expected_ids.check(name, &pool.directory),
             };
-            match looked {
+            match checked {
                 Ok(id) => {
                     present.pools.push(name.clone());
                     present
-                        .places
-                        .extend(report_of(pool).map(|place| (name.clone(), place)));
+                        .locations
+                        .extend(pool_report(pool).map(|place| (name.clone(), place)));
                     let id = id.filter(|_| shared.contains(name));
                     present.ids.extend(id.map(|id| (name.clone(), id)));
                 }
-                Err(error) => present.warnings.push(chain(&error)),
+                Err(error) => present.warnings.push(error_chain(&error)),
             }
         }
         present
     }
 
-    fn find(&self, pool: &PoolName) -> Result<&Pool, PoolError> {
+    fn find(&self, pool: &PoolName) -> Result<&LocalPool, PoolError> {
         let unknown = || PoolError::Unknown { pool: pool.clone() };
         self.pools.get(pool).ok_or_else(unknown)
     }
 
     /// The directory of a pool that is mounted. May hang with its storage.
-    pub fn mounted(&self, pool: &PoolName) -> Result<&Path, PoolError> {
+    pub fn mounted_dir(&self, pool: &PoolName) -> Result<&Path, PoolError> {
         let directory = self.find(pool)?.directory.as_path();
-        self.memory.check(pool, directory)?;
+        self.expected_ids.check(pool, directory)?;
         Ok(directory)
     }
 
     /// Whether a pool of this host is mounted. May hang with its storage.
-    pub fn is_there(&self, pool: &PoolName) -> bool {
-        self.mounted(pool).is_ok()
+    pub fn is_mounted(&self, pool: &PoolName) -> bool {
+        self.mounted_dir(pool).is_ok()
     }
 
     /// Checks that all pools that a VM names are mounted. May hang with their storage.
     pub fn check(&self, spec: &VmSpec) -> Result<(), PoolError> {
         for name in spec.pools() {
-            self.memory.check(name, &self.find(name)?.directory)?;
+            self.expected_ids.check(name, &self.find(name)?.directory)?;
         }
         Ok(())
     }
 
     /// Prepares a pool for use: creates its id if it has none. May hang with its storage.
-    pub fn settle(&self, pool: &PoolName) -> Result<(), PoolError> {
-        self.memory.settle(pool, &self.find(pool)?.directory).map(drop)
+    pub fn ensure_id(&self, pool: &PoolName) -> Result<(), PoolError> {
+        self.expected_ids.ensure_id(pool, &self.find(pool)?.directory).map(drop)
     }
 
     /// Removes the volumes of a deleted VM. If this host no longer has their pool, they stay. May hang with the pools'
@@ -135,7 +135,7 @@ impl Pools {
                 tracing::warn!(pool = %name, %vm, "cannot remove the disks of a deleted VM: pool not found on this host");
                 continue;
             };
-            self.memory.check(name, &pool.directory)?;
+            self.expected_ids.check(name, &pool.directory)?;
             let removed = remove_all(&pool.directory, vm);
             removed.map_err(|source| PoolError::Io {
                 pool: name.clone(),
@@ -149,7 +149,7 @@ impl Pools {
     /// Gives a VM the kept volume of a deleted one. If several VMs ask for it, only one gets it, because the file is
     /// renamed. May hang with the pool's storage.
     pub fn take_over(&self, volume: &Volume, from: VmId, vm: VmId) -> Result<(), PoolError> {
-        self.settle(&volume.pool)?;
+        self.ensure_id(&volume.pool)?;
         let directory = &self.find(&volume.pool)?.directory;
         let (kept, own) = (
             directory.join(volume.file_name(from)),
@@ -169,9 +169,9 @@ impl Pools {
     }
 
     /// The directories of the pools that contain these volumes.
-    pub fn below(&self, volumes: &BTreeSet<Volume>) -> Vec<Place> {
+    pub fn volume_locations(&self, volumes: &BTreeSet<Volume>) -> Vec<StorageLocation> {
         let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
-        pools.into_iter().filter_map(|pool| self.place_of(pool)).collect()
+        pools.into_iter().filter_map(|pool| self.location(pool)).collect()
     }
 
     /// Removes everything that a deleted VM left in any pool: partial disks from crashes, and volumes that it had
@@ -189,24 +189,24 @@ impl Pools {
     }
 
     /// The directory of a pool, with its name for messages.
-    pub fn place_of(&self, pool: &PoolName) -> Option<Place> {
+    pub fn location(&self, pool: &PoolName) -> Option<StorageLocation> {
         let (directory, name) = (self.directory(pool)?.to_owned(), format!("pool {pool}"));
-        Some(Place { directory, name })
+        Some(StorageLocation { directory, name })
     }
 
     /// All pools, with their directories.
-    pub fn places(&self) -> impl Iterator<Item = (&PoolName, Place)> {
+    pub fn locations(&self) -> impl Iterator<Item = (&PoolName, StorageLocation)> {
         self.pools
             .keys()
-            .filter_map(move |name| Some((name, self.place_of(name)?)))
+            .filter_map(move |name| Some((name, self.location(name)?)))
     }
 
     /// Each pool separately, with its directory.
-    pub fn one_by_one(&self) -> impl Iterator<Item = (Place, Self)> {
-        self.places().zip(self.pools.values()).map(|((name, place), pool)| {
+    pub fn split(&self) -> impl Iterator<Item = (StorageLocation, Self)> {
+        self.locations().zip(self.pools.values()).map(|((name, place), pool)| {
             let alone = Self {
                 pools: [(name.clone(), pool.clone())].into(),
-                memory: self.memory.clone(),
+                expected_ids: self.expected_ids.clone(),
             };
             (place, alone)
         })
@@ -219,7 +219,7 @@ impl Pools {
     }
 
     /// The directories of shared pools that hold disks to which the VM writes.
-    pub fn shared_below(&self, spec: &VmSpec) -> Vec<PathBuf> {
+    pub fn writable_shared_dirs(&self, spec: &VmSpec) -> Vec<PathBuf> {
         let is_below = |name: &PoolName| {
             let mut written = spec.disks.iter().filter(|disk| !disk.read_only);
             written.any(|disk| matches!(&disk.location, DiskLocation::Volume { pool, .. } if pool == name))
@@ -231,7 +231,7 @@ impl Pools {
     /// Every volume that a VM names, with its path here; `made` are the volumes that were created for it. Volumes in
     /// unknown pools are left out: the code that needs such a volume reports the error, with the field's name. May hang
     /// with the pools' storage.
-    pub fn place(&self, vm: VmId, spec: &VmSpec, made: &BTreeSet<Volume>) -> Vec<PlacedImage> {
+    pub fn resolve_paths(&self, vm: VmId, spec: &VmSpec, made: &BTreeSet<Volume>) -> Vec<ResolvedImage> {
         let own = spec.own_volumes();
         let locations: BTreeSet<&DiskLocation> = spec.locations().collect();
         let place = |location: &DiskLocation| {
@@ -252,10 +252,10 @@ impl Pools {
                 },
                 false => volume.volume.to_string(),
             };
-            Some(PlacedImage {
+            Some(ResolvedImage {
                 location: location.clone(),
                 path: directory.join(file),
-                medium: Medium::File,
+                medium: ImageMedium::File,
                 layers: Vec::new(),
             })
         };
@@ -272,11 +272,11 @@ fn kept_from(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
 }
 
 /// Paths that are too long for a heartbeat are not reported.
-fn report_of(pool: &Pool) -> Option<PoolPlace> {
+fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
     let directory = &pool.directory;
     let found = rustix::fs::statvfs(directory).ok()?;
     let mb = |blocks: u64| blocks.saturating_mul(found.f_frsize) >> 20;
-    (directory.as_os_str().len() <= 255).then(|| PoolPlace {
+    (directory.as_os_str().len() <= 255).then(|| PoolInfo {
         directory: directory.clone(),
         free_mb: mb(found.f_bavail),
         size_mb: mb(found.f_blocks),
@@ -285,11 +285,14 @@ fn report_of(pool: &Pool) -> Option<PoolPlace> {
 }
 
 /// Refuses volumes that are symbolic links. May hang with their storage.
-pub fn links(images: &[PlacedImage]) -> Vec<Refused> {
-    let check = |image: &PlacedImage| {
+pub fn check_symlinks(images: &[ResolvedImage]) -> Vec<PreflightError> {
+    let check = |image: &ResolvedImage| {
         let real = fs::read_link(&image.path).ok()?;
         let path = image.path.clone();
-        Some(Refused::new(image.location.to_string(), Reason::Link { path, real }))
+        Some(PreflightError::new(
+            image.location.to_string(),
+            PreflightReason::Symlink { path, real },
+        ))
     };
     images.iter().filter_map(check).collect()
 }
@@ -320,13 +323,13 @@ pub fn remove_all(directory: &Path, vm: VmId) -> io::Result<()> {
     }
 }
 
-pub fn notes_name(vm: VmId) -> String {
+pub fn replica_meta_name(vm: VmId) -> String {
     format!(".copy.{vm}")
 }
 
 /// The directory with the notes of this host's copy, and with the monitors of its programs.
-pub fn notes_of(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
-    Some(pools.directory(spec.own_pools().first()?)?.join(notes_name(vm)))
+pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
+    Some(pools.directory(spec.own_pools().first()?)?.join(replica_meta_name(vm)))
 }
 
 #[cfg(test)]
@@ -357,7 +360,7 @@ mod tests {
     fn a_volume_belongs_to_its_vm_and_an_image_to_all() {
         let place = tempfile::tempdir().unwrap();
         let name = PoolName::new("default").unwrap();
-        let pool = Pool {
+        let pool = LocalPool {
             directory: place.path().join("pool"),
             is_shared: false,
         };
@@ -369,7 +372,7 @@ mod tests {
         iso.read_only = true;
         let spec = spec(vec![disk("root", "default"), iso, disk("data", "unknown")]);
         let files = |vm, made: &BTreeSet<Volume>| {
-            let placed = pools.place(vm, &spec, made).into_iter();
+            let placed = pools.resolve_paths(vm, &spec, made).into_iter();
             let files = placed.map(|image| image.path.strip_prefix(&directory).unwrap().to_owned());
             files.collect::<Vec<PathBuf>>()
         };
@@ -404,7 +407,7 @@ mod tests {
     fn a_vm_that_names_the_volume_of_another_one_does_not_reach_its_file() {
         let place = tempfile::tempdir().unwrap();
         let directory = place.path().to_owned();
-        let pool = Pool {
+        let pool = LocalPool {
             directory: directory.clone(),
             is_shared: false,
         };
@@ -435,7 +438,7 @@ mod tests {
         let with_drive = spec(Vec::new()).edit(|fields| fields.cdroms = vec![drive]).unwrap();
         let disks = [secret, read_only, clone].map(|disk| spec(vec![disk]));
         for spec in disks.into_iter().chain([with_drive]) {
-            let placed = pools.place(other, &spec, &BTreeSet::new());
+            let placed = pools.resolve_paths(other, &spec, &BTreeSet::new());
             let reaches = placed.iter().any(|image| image.path.exists());
             assert!(!placed.is_empty() && !reaches, "{placed:?}");
         }
@@ -443,7 +446,7 @@ mod tests {
 
     #[test]
     fn claims_lie_in_the_shared_pools_that_a_vm_writes_to() {
-        let pool = |is_shared| Pool {
+        let pool = |is_shared| LocalPool {
             directory: PathBuf::from(if is_shared { "/shared" } else { "/own" }),
             is_shared,
         };
@@ -452,7 +455,7 @@ mod tests {
         let pools = Pools::new(BTreeMap::from(pools), Path::new("/nowhere"));
         let mut disks = vec![disk("a", "own"), disk("b", "shared"), disk("c", "seed")];
         disks[2].read_only = true;
-        assert_eq!(pools.shared_below(&spec(disks)), [PathBuf::from("/shared")]);
+        assert_eq!(pools.writable_shared_dirs(&spec(disks)), [PathBuf::from("/shared")]);
         assert_eq!(pools.shared().count(), 3);
     }
 }

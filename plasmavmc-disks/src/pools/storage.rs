@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use plasmavmc_core::room::Space;
+use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_types::{DiskLocation, VmSpec};
 use rustix::io::Errno;
 use tokio::sync::watch;
@@ -22,10 +22,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Pools;
 
 /// Healthy storage answers much sooner.
-pub const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Errors that the kernel returns when it stops waiting for a server.
-const GIVEN_UP: [Errno; 7] = [
+const UNREACHABLE_ERRNOS: [Errno; 7] = [
     Errno::NOTCONN,
     Errno::TIMEDOUT,
     Errno::STALE,
@@ -37,7 +37,7 @@ const GIVEN_UP: [Errno; 7] = [
 
 /// A directory, and its name in messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct StorageLocation {
     pub directory: PathBuf,
     pub name: String,
 }
@@ -45,157 +45,169 @@ pub struct Place {
 /// A place that does not answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{name} has not responded since {}", humantime::format_rfc3339_seconds(*.since))]
-pub struct Silence {
+pub struct StorageUnresponsive {
     name: String,
     since: SystemTime,
 }
 
 /// Directories that are being checked, or did not answer the last check.
 #[derive(Debug, Clone, Default)]
-pub struct Storage(Arc<Mutex<BTreeMap<PathBuf, Look>>>);
+pub struct StorageMonitor(Arc<Mutex<BTreeMap<PathBuf, StorageProbe>>>);
 
 #[derive(Debug, Clone)]
-struct Look {
-    begun: Instant,
+struct StorageProbe {
+    started_at: Instant,
     /// Since when it does not answer, if it does not.
     since: SystemTime,
     /// The previous check got no answer.
-    was_silent: bool,
-    outcome: watch::Receiver<Outcome>,
+    was_unresponsive: bool,
+    outcome: watch::Receiver<StorageProbeOutcome>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum StorageProbeOutcome {
     Pending,
     /// With its free space, unless the directory is missing or cannot be read.
-    Answered(Option<Space>),
+    Responded(Option<FilesystemSpace>),
     /// The kernel gave up on its server.
-    Broken,
+    Unreachable,
 }
 
-impl Look {
-    fn is_silent(&self) -> bool {
+impl StorageProbe {
+    fn is_unresponsive(&self) -> bool {
         match *self.outcome.borrow() {
-            Outcome::Pending => self.was_silent || self.begun.elapsed() >= ANSWERS_WITHIN,
-            Outcome::Answered(_) => false,
-            Outcome::Broken => true,
+            StorageProbeOutcome::Pending => self.was_unresponsive || self.started_at.elapsed() >= PROBE_TIMEOUT,
+            StorageProbeOutcome::Responded(_) => false,
+            StorageProbeOutcome::Unreachable => true,
         }
     }
 
-    fn is_over(&self) -> bool {
-        *self.outcome.borrow() != Outcome::Pending && self.begun.elapsed() >= LOOK_AGAIN
+    fn is_expired(&self) -> bool {
+        *self.outcome.borrow() != StorageProbeOutcome::Pending && self.started_at.elapsed() >= PROBE_INTERVAL
     }
 }
 
-impl Storage {
+impl StorageMonitor {
     /// Waits until the storage of all these places has answered, or one of them has timed out.
-    pub async fn answers(&self, places: &[Place]) -> Result<(), Silence> {
-        try_join_all(places.iter().map(|place| self.space(place)))
+    pub async fn check_responsive(&self, locations: &[StorageLocation]) -> Result<(), StorageUnresponsive> {
+        try_join_all(locations.iter().map(|location| self.space(location)))
             .await
             .map(drop)
     }
 
     /// The space of a place, if it exists.
-    pub async fn space(&self, place: &Place) -> Result<Option<Space>, Silence> {
-        let mut look = self.look_at(&place.directory);
-        let ended = look.outcome.wait_for(|outcome| *outcome != Outcome::Pending);
-        let outcome = timeout_at(look.begun + ANSWERS_WITHIN, ended).await;
+    pub async fn space(&self, location: &StorageLocation) -> Result<Option<FilesystemSpace>, StorageUnresponsive> {
+        let mut probe = self.probe(&location.directory);
+        let ended = probe
+            .outcome
+            .wait_for(|outcome| *outcome != StorageProbeOutcome::Pending);
+        let outcome = timeout_at(probe.started_at + PROBE_TIMEOUT, ended).await;
         match outcome.map(|ended| ended.map(|outcome| *outcome)) {
-            Ok(Ok(Outcome::Answered(space))) => Ok(space),
-            _ => Err(Silence {
-                name: place.name.clone(),
-                since: look.since,
+            Ok(Ok(StorageProbeOutcome::Responded(space))) => Ok(space),
+            _ => Err(StorageUnresponsive {
+                name: location.name.clone(),
+                since: probe.since,
             }),
         }
     }
 
     /// Returns when one of these places no longer answers.
-    pub async fn falls_silent(&self, places: &[Place]) -> Silence {
+    pub async fn wait_unresponsive(&self, locations: &[StorageLocation]) -> StorageUnresponsive {
         loop {
-            if let Err(silence) = self.answers(places).await {
+            if let Err(silence) = self.check_responsive(locations).await {
                 return silence;
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Whether one of these places did not answer the last check, and has not answered since. Starts a new check if it
     /// is time.
-    pub fn is_silent(&self, places: &[Place]) -> bool {
-        let is_silent = |place: &Place| {
-            let known = self.0.lock().get(&place.directory).is_some_and(Look::is_silent);
-            known && self.look_at(&place.directory).is_silent()
+    pub fn is_unresponsive(&self, locations: &[StorageLocation]) -> bool {
+        let is_silent = |location: &StorageLocation| {
+            let known = self
+                .0
+                .lock()
+                .get(&location.directory)
+                .is_some_and(StorageProbe::is_unresponsive);
+            known && self.probe(&location.directory).is_unresponsive()
         };
-        places.iter().any(is_silent)
+        locations.iter().any(is_silent)
     }
 
     /// Makes the storage of a directory hang until the returned sender is dropped.
     #[cfg(any(test, feature = "testing"))]
     pub fn hang(&self, directory: &Path) -> std::sync::mpsc::SyncSender<()> {
         let (hangs, server) = std::sync::mpsc::sync_channel(0);
-        self.look_by(directory, move |_| {
+        self.probe_with(directory, move |_| {
             let _ = server.recv();
             Err(Errno::NOENT)
         });
         hangs
     }
 
-    fn look_at(&self, directory: &Path) -> Look {
+    fn probe(&self, directory: &Path) -> StorageProbe {
         // The kernel asks the server for this every time; it may answer other calls from its cache.
-        self.look_by(directory, |directory| {
+        self.probe_with(directory, |directory| {
             let found = rustix::fs::statvfs(directory)?;
-            Ok(Space {
+            Ok(FilesystemSpace {
                 total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
                 free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
             })
         })
     }
 
-    fn look_by(&self, directory: &Path, ask: impl FnOnce(&Path) -> Result<Space, Errno> + Send + 'static) -> Look {
-        let mut looks = self.0.lock();
-        let last = looks.get(directory);
-        if let Some(look) = last.filter(|look| !look.is_over()) {
-            return look.clone();
+    fn probe_with(
+        &self,
+        directory: &Path,
+        query: impl FnOnce(&Path) -> Result<FilesystemSpace, Errno> + Send + 'static,
+    ) -> StorageProbe {
+        let mut probes = self.0.lock();
+        let last = probes.get(directory);
+        if let Some(probe) = last.filter(|probe| !probe.is_expired()) {
+            return probe.clone();
         }
-        let silent_since = last.map(|look| look.since);
-        let (ends, outcome) = watch::channel(Outcome::Pending);
-        let look = Look {
-            begun: Instant::now(),
+        let silent_since = last.map(|probe| probe.since);
+        let (ends, outcome) = watch::channel(StorageProbeOutcome::Pending);
+        let probe = StorageProbe {
+            started_at: Instant::now(),
             since: silent_since.unwrap_or_else(SystemTime::now),
-            was_silent: silent_since.is_some(),
+            was_unresponsive: silent_since.is_some(),
             outcome,
         };
-        looks.insert(directory.to_owned(), look.clone());
-        let (looks, directory) = (Arc::clone(&self.0), directory.to_owned());
+        probes.insert(directory.to_owned(), probe.clone());
+        let (probes, directory) = (Arc::clone(&self.0), directory.to_owned());
         tokio::task::spawn_blocking(move || {
-            let found = ask(&directory);
-            let mut looks = looks.lock();
-            if found.is_err_and(|errno| GIVEN_UP.contains(&errno)) {
-                ends.send_replace(Outcome::Broken);
+            let found = query(&directory);
+            let mut probes = probes.lock();
+            if found.is_err_and(|errno| UNREACHABLE_ERRNOS.contains(&errno)) {
+                ends.send_replace(StorageProbeOutcome::Unreachable);
             } else {
                 // A missing or unreadable directory is reported by the code that needs it.
-                looks.remove(&directory);
-                ends.send_replace(Outcome::Answered(found.ok()));
+                probes.remove(&directory);
+                ends.send_replace(StorageProbeOutcome::Responded(found.ok()));
             }
         });
-        look
+        probe
     }
 }
 
 /// The directories that hold the files of a VM on this host.
-pub fn below(spec: &VmSpec, pools: &Pools) -> Vec<Place> {
+pub fn vm_locations(spec: &VmSpec, pools: &Pools) -> Vec<StorageLocation> {
     let images = spec.locations().filter_map(|location| match location {
         DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?.to_owned(), format!("pool {pool}"))),
-        DiskLocation::File { path } => in_directory(path),
+        DiskLocation::File { path } => parent_location(path),
     });
     let boot = spec.direct_boot.iter();
     let boot = boot.flat_map(|boot| std::iter::once(&boot.kernel).chain(&boot.initrd));
-    let places: BTreeMap<PathBuf, String> = images.chain(boot.filter_map(|path| in_directory(path))).collect();
-    let places = places.into_iter().map(|(directory, name)| Place { directory, name });
-    places.collect()
+    let locations: BTreeMap<PathBuf, String> = images.chain(boot.filter_map(|path| parent_location(path))).collect();
+    let locations = locations
+        .into_iter()
+        .map(|(directory, name)| StorageLocation { directory, name });
+    locations.collect()
 }
 
-fn in_directory(file: &Path) -> Option<(PathBuf, String)> {
+fn parent_location(file: &Path) -> Option<(PathBuf, String)> {
     let directory = file.parent()?;
     Some((directory.to_owned(), format!("the storage of {}", directory.display())))
 }
@@ -206,8 +218,8 @@ mod tests {
 
     use super::*;
 
-    fn place(directory: &Path) -> Place {
-        Place {
+    fn place(directory: &Path) -> StorageLocation {
+        StorageLocation {
             directory: directory.to_owned(),
             name: "its pool nas".to_owned(),
         }
@@ -215,37 +227,37 @@ mod tests {
 
     #[tokio::test]
     async fn a_look_that_hangs_is_shared_and_holds_up_nobody_else() {
-        let (storage, directory) = (Storage::default(), tempfile::tempdir().unwrap());
+        let (storage, directory) = (StorageMonitor::default(), tempfile::tempdir().unwrap());
         let (own, nas) = ([place(directory.path())], [place(&directory.path().join("nas"))]);
-        storage.answers(&own).await.unwrap();
+        storage.check_responsive(&own).await.unwrap();
         let (answer, server) = mpsc::sync_channel::<()>(0);
-        storage.look_by(&nas[0].directory, move |_| {
+        storage.probe_with(&nas[0].directory, move |_| {
             let _ = server.recv();
             Err(Errno::TIMEDOUT)
         });
-        assert!(!storage.is_silent(&nas));
+        assert!(!storage.is_unresponsive(&nas));
         let begun = Instant::now();
-        let silence = storage.falls_silent(&nas).await;
+        let silence = storage.wait_unresponsive(&nas).await;
         assert!(
             silence
                 .to_string()
                 .starts_with("its pool nas has not responded since 2"),
             "{silence}"
         );
-        assert!(begun.elapsed() < ANSWERS_WITHIN * 2);
+        assert!(begun.elapsed() < PROBE_TIMEOUT * 2);
         let begun = Instant::now();
         for _ in 0..1000 {
-            assert_eq!(storage.answers(&nas).await, Err(silence.clone()));
-            storage.answers(&own).await.unwrap();
+            assert_eq!(storage.check_responsive(&nas).await, Err(silence.clone()));
+            storage.check_responsive(&own).await.unwrap();
         }
-        assert!(storage.is_silent(&nas) && !storage.is_silent(&own));
-        assert!(begun.elapsed() < ANSWERS_WITHIN);
+        assert!(storage.is_unresponsive(&nas) && !storage.is_unresponsive(&own));
+        assert!(begun.elapsed() < PROBE_TIMEOUT);
         // The kernel gives up, which does not count as an answer; the next check gets one.
         drop(answer);
-        assert!(storage.is_silent(&nas));
-        while storage.is_silent(&nas) {
+        assert!(storage.is_unresponsive(&nas));
+        while storage.is_unresponsive(&nas) {
             tokio::task::yield_now().await;
         }
-        storage.answers(&nas).await.unwrap();
+        storage.check_responsive(&nas).await.unwrap();
     }
 }

@@ -9,88 +9,88 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::migration;
-use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
-use plasmavmc_core::replicas::{Known, owner, record, replica, told};
-use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
+use plasmavmc_core::replicas::{ReplicaSet, describe, primary, record, replica};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::replicas::Copies;
-use plasmavmc_store::chain::chain;
-use plasmavmc_store::clock::{time_text, wall_ms};
+use plasmavmc_kvm::replicas::Replication;
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, WriteError};
-use plasmavmc_types::{BootId, CopiesEpoch, HostId, QemuRunState, VmId, VmSpec};
+use plasmavmc_types::{BootId, HostId, QemuRunState, ReplicaEpoch, VmId, VmSpec};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::files::Files;
-use super::fill::{name_of, own_address, reach};
-use super::owner::{Running, is_steady};
-use super::stamps::Stamps;
-use super::{KeeperError, Open, Parts, Presence, Request, Shared, files};
+use super::files::ReplicaFiles;
+use super::primary::{PrimaryReplicator, is_steady};
+use super::resync::{listen_address, ping, replica_name};
+use super::stamps::PoolStamper;
+use super::{KeeperDeps, KeeperError, KeeperRequest, KeeperShared, OpenExport, QemuPresence, files};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// After so many failures in a row, people and those who wait are told.
-const TOLD_AFTER: u32 = 5;
+const REPORT_AFTER_FAILURES: u32 = 5;
 
 pub(super) struct Keeper {
-    parts: Arc<Parts>,
-    stamps: Arc<Stamps>,
+    deps: Arc<KeeperDeps>,
+    stamps: Arc<PoolStamper>,
     vm: VmId,
-    shared: Arc<Shared>,
-    starting: Option<oneshot::Sender<Result<bool, String>>>,
-    opening: Option<Open>,
+    shared: Arc<KeeperShared>,
+    pending_start: Option<oneshot::Sender<Result<bool, String>>>,
+    pending_open: Option<OpenExport>,
     /// The numbers of the exports that may be open. `None`: not looked for yet.
-    exports: Option<BTreeSet<CopiesEpoch>>,
-    running: Option<Running>,
+    exports: Option<BTreeSet<ReplicaEpoch>>,
+    primary: Option<PrimaryReplicator>,
     /// Whether the outcome of the last commit is known.
-    is_answered: bool,
+    is_commit_known: bool,
     /// The epoch at which all copies were flushed after the guest had powered off.
-    flushed_at: Option<CopiesEpoch>,
+    flushed_at: Option<ReplicaEpoch>,
 }
 
 /// What a step has found in the pools. Nothing is looked at while QEMU runs: its replicas must not wait for a disk.
-struct Found {
-    files: Option<Files>,
-    copy: Option<CopiesEpoch>,
-    disk: PoolDisk,
+struct LocalReplica {
+    files: Option<ReplicaFiles>,
+    replica_id: Option<ReplicaEpoch>,
+    disk: PoolDiskState,
 }
 
 /// What one step decides on: the part of the view that is about this VM, so that nothing changes in the middle.
-struct Snapshot {
+struct KeeperSnapshot {
     view: ClusterView,
-    heard: Heard,
+    heartbeat_ages: HeartbeatAges,
 }
 
 impl Keeper {
-    pub fn new(parts: Arc<Parts>, stamps: Arc<Stamps>, vm: VmId, shared: Arc<Shared>) -> Self {
+    pub fn new(deps: Arc<KeeperDeps>, stamps: Arc<PoolStamper>, vm: VmId, shared: Arc<KeeperShared>) -> Self {
         Self {
-            parts,
+            deps,
             stamps,
             vm,
             shared,
-            starting: None,
-            opening: None,
+            pending_start: None,
+            pending_open: None,
             exports: None,
-            running: None,
-            is_answered: false,
+            primary: None,
+            is_commit_known: false,
             flushed_at: None,
         }
     }
 
     /// Keeps the copy until nobody can ask any more.
-    pub async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
+    pub async fn run(mut self, mut requests: mpsc::Receiver<KeeperRequest>) {
         let mut failures = 0;
         loop {
             let stepped = self.step().await;
             failures = if stepped.is_ok() { 0 } else { failures + 1 };
             let due = match stepped {
                 Ok(true) => Some(Instant::now()),
-                Ok(false) => self.running.as_ref().and_then(Running::due),
-                Err(error) => Some(Instant::now() + self.failed(&error, failures).await),
+                Ok(false) => self.primary.as_ref().and_then(PrimaryReplicator::next_wakeup),
+                Err(error) => Some(Instant::now() + self.on_failure(&error, failures).await),
             };
             if failures == 0 {
-                *self.shared.problem.lock() = self.running.as_ref().and_then(Running::problem);
+                *self.shared.problem.lock() = self.primary.as_ref().and_then(PrimaryReplicator::problem);
             }
             let request = tokio::select! {
                 biased;
@@ -99,83 +99,87 @@ impl Keeper {
                 Some(()) = async { sleep_until(due?).await; Some(()) } => continue,
             };
             match request {
-                Some(Request::Start(answer)) => self.starting = Some(answer),
-                Some(Request::Open(open)) => self.opening = Some(open),
+                Some(KeeperRequest::Start(answer)) => self.pending_start = Some(answer),
+                Some(KeeperRequest::OpenExport(open)) => self.pending_open = Some(open),
                 None => break,
             }
         }
         if self.exports.is_none_or(|exports| !exports.is_empty())
-            && let Err(error) = files::close_all(&self.parts, |vm| vm == self.vm).await
+            && let Err(error) = files::close_all(&self.deps, |vm| vm == self.vm).await
         {
-            tracing::warn!(vm = %self.vm, error = %chain(&error), "failed to stop the storage daemon of a replica");
+            tracing::warn!(vm = %self.vm, error = %error_chain(&error), "failed to stop the storage daemon of a replica");
         }
     }
 
     /// Returns how long to pause.
-    async fn failed(&mut self, error: &KeeperError, failures: u32) -> Duration {
-        let problem = chain(error);
-        if failures == 1 && !matches!(error, KeeperError::Write(WriteError::Raced)) || failures == TOLD_AFTER {
+    async fn on_failure(&mut self, error: &KeeperError, failures: u32) -> Duration {
+        let problem = error_chain(error);
+        if failures == 1 && !matches!(error, KeeperError::Write(WriteError::Conflict))
+            || failures == REPORT_AFTER_FAILURES
+        {
             tracing::warn!(vm = %self.vm, problem, "replication step failed");
         }
-        if failures >= TOLD_AFTER {
-            self.refuse(&problem);
+        if failures >= REPORT_AFTER_FAILURES {
+            self.reject_pending(&problem);
             // A server that has just started gets its session in a moment.
             if !matches!(error, KeeperError::NoSession) {
                 // The next failure tries it again.
-                let _ = self.give_up_migration(&problem).await;
+                let _ = self.abort_migration(&problem).await;
             }
             *self.shared.problem.lock() = Some(problem);
         }
-        (FIRST_PAUSE * 2_u32.pow(failures.min(10) - 1)).min(LONGEST_PAUSE)
+        (MIN_BACKOFF * 2_u32.pow(failures.min(10) - 1)).min(MAX_BACKOFF)
     }
 
     /// Ends a migration of the VM from or to this host, because its disks cannot be copied.
-    async fn give_up_migration(&mut self, why: &str) -> Result<(), KeeperError> {
-        let write = self.parts.cache.read(|view| {
-            let vm = view.vms.get(&self.vm).filter(|vm| vm.concerns(self.parts.host))?;
+    async fn abort_migration(&mut self, why: &str) -> Result<(), KeeperError> {
+        let write = self.deps.cache.read(|view| {
+            let vm = view.vms.get(&self.vm).filter(|vm| vm.involves_host(self.deps.host))?;
             let record = vm.migration.as_ref()?;
             let why = format!("disk replication: {why}");
-            Some(migration::give_up(
+            Some(migration::abort(
                 self.vm,
                 record,
-                view.migration_of(self.vm),
+                view.migration_operation(self.vm),
                 &why,
                 wall_ms(),
             ))
         });
         match write {
-            Some(write) => self.parts.commit(write).await.map(drop),
+            Some(write) => self.deps.commit(write).await.map(drop),
             None => Ok(()),
         }
     }
 
     /// Answers those who wait. A send fails only if they have given up.
-    fn refuse(&mut self, why: &str) {
-        if let Some(answer) = self.starting.take() {
+    fn reject_pending(&mut self, why: &str) {
+        if let Some(answer) = self.pending_start.take() {
             let _ = answer.send(Err(why.to_owned()));
         }
-        if let Some(open) = self.opening.take() {
-            let _ = open.answers.try_send(Err(Status::failed_precondition(why)));
+        if let Some(open) = self.pending_open.take() {
+            let _ = open.responses.try_send(Err(Status::failed_precondition(why)));
         }
     }
 
-    fn let_start(&mut self, is_replicated: bool) {
-        if let Some(answer) = self.starting.take() {
+    fn allow_start(&mut self, is_replicated: bool) {
+        if let Some(answer) = self.pending_start.take() {
             let _ = answer.send(Ok(is_replicated));
         }
     }
 
-    fn snapshot(&self) -> Snapshot {
-        self.parts.cache.look(Instant::now(), |view, heard| Snapshot {
-            view: view.about(self.vm),
-            heard,
-        })
+    fn snapshot(&self) -> KeeperSnapshot {
+        self.deps
+            .cache
+            .read_with_heartbeats(Instant::now(), |view, heartbeat_ages| KeeperSnapshot {
+                view: view.subset_for_vm(self.vm),
+                heartbeat_ages,
+            })
     }
 
     /// The boot of this host, if the view shows the session that this process has opened.
-    fn boot(&self, view: &ClusterView) -> Result<BootId, KeeperError> {
-        let own = self.parts.rights.borrow().session;
-        let session = view.hosts.get(&self.parts.host).and_then(|host| host.session.as_ref());
+    fn boot_id(&self, view: &ClusterView) -> Result<BootId, KeeperError> {
+        let own = self.deps.rights.borrow().session;
+        let session = view.hosts.get(&self.deps.host).and_then(|host| host.session.as_ref());
         let session = session.filter(|session| own.is_some_and(|own| own.revision == session.revision));
         session
             .map(|session| session.value.boot_id)
@@ -186,76 +190,80 @@ impl Keeper {
     async fn step(&mut self) -> Result<bool, KeeperError> {
         let presence = self.shared.presence.lock().clone();
         let machine = match presence {
-            Presence::Unknown => return Ok(false),
-            Presence::Absent => None,
-            Presence::Present(machine) => Some(machine).filter(|machine| !machine.state().borrow().phase.is_gone()),
+            QemuPresence::Unknown => return Ok(false),
+            QemuPresence::Absent => None,
+            QemuPresence::Present(machine) => Some(machine).filter(|machine| !machine.state().borrow().phase.is_gone()),
         };
-        let Snapshot { view, heard } = self.snapshot();
-        let known = Known::of(&view, self.vm);
-        let is_over = |running: &mut Running| known.is_none() || !running.belongs_to(machine.as_ref());
-        if let Some(running) = self.running.take_if(is_over) {
+        let KeeperSnapshot { view, heartbeat_ages } = self.snapshot();
+        let replica_set = ReplicaSet::of(&view, self.vm);
+        let is_stale = |running: &mut PrimaryReplicator| replica_set.is_none() || !running.belongs_to(machine.as_ref());
+        if let Some(running) = self.primary.take_if(is_stale) {
             running.close().await;
         }
-        let boot = self.boot(&view)?;
-        let Some(known) = known else {
-            return self.without_record(&view, boot, machine).await;
+        let boot = self.boot_id(&view)?;
+        let Some(replica_set) = replica_set else {
+            return self.step_without_record(&view, boot, machine).await;
         };
-        let found = self.look(&known, machine.is_some()).await?;
+        let found = self.inspect_files(&replica_set, machine.is_some()).await?;
         let exports = self.exports().await?;
-        let heard_since = known.hosts_alive_since_change(&heard);
-        let facts = replica::Facts {
-            known: &known,
-            me: self.parts.host,
+        let alive_hosts = replica_set.hosts_alive_since_change(&heartbeat_ages);
+        let inputs = replica::ReplicaInput {
+            set: &replica_set,
+            host: self.deps.host,
             boot,
             disk: found.disk,
             has_qemu: machine.is_some(),
             exports: &exports,
-            files: found.copy,
-            heard: &heard_since,
+            files: found.replica_id,
+            live_hosts: &alive_hosts,
         };
-        if let Some(action) = replica::step(&facts) {
-            return self.with_files(action, &known, found.files).await;
+        if let Some(action) = replica::step(&inputs) {
+            return self.execute_replica_action(action, &replica_set, found.files).await;
         }
-        if known.owner() != self.parts.host || known.is_deleted() {
-            self.refuse("the host has no such replica, or its files are missing");
+        if replica_set.primary() != self.deps.host || replica_set.is_deleted() {
+            self.reject_pending("the host has no such replica, or its files are missing");
             return Ok(false);
         }
         match machine {
-            Some(machine) => self.with_qemu(&known, &heard, boot, &machine).await,
-            None => self.without_qemu(&known, &heard, boot, found).await,
+            Some(machine) => self.step_with_qemu(&replica_set, &heartbeat_ages, boot, &machine).await,
+            None => self.step_without_qemu(&replica_set, &heartbeat_ages, boot, found).await,
         }
     }
 
-    async fn look(&self, known: &Known<'_>, has_qemu: bool) -> Result<Found, KeeperError> {
-        let mut found = Found {
+    async fn inspect_files(&self, replica_set: &ReplicaSet<'_>, has_qemu: bool) -> Result<LocalReplica, KeeperError> {
+        let mut found = LocalReplica {
             files: None,
-            copy: None,
-            disk: PoolDisk::Known,
+            replica_id: None,
+            disk: PoolDiskState::Unchanged,
         };
-        let Some(spec) = known.spec().filter(|_| !has_qemu) else {
+        let Some(spec) = replica_set.spec().filter(|_| !has_qemu) else {
             return Ok(found);
         };
-        let others = known.copies.value.copies.keys().copied();
-        let others = others.filter(|host| *host != self.parts.host).collect();
-        let looked = async {
-            let files = Files::find(&self.parts, self.vm, spec.clone()).await?;
-            Ok((files.copy(others).await?, files))
+        let others = replica_set.replicas.value.replicas.keys().copied();
+        let others = others.filter(|host| *host != self.deps.host).collect();
+        let inspected = async {
+            let files = ReplicaFiles::find(&self.deps, self.vm, spec.clone()).await?;
+            Ok((files.read_id(others).await?, files))
         };
-        (found.copy, found.files) = match looked.await {
-            Ok((copy, files)) => (copy, Some(files)),
+        (found.replica_id, found.files) = match inspected.await {
+            Ok((replica, files)) => (replica, Some(files)),
             // The deletion of a VM does not wait for a pool that this host cannot use.
-            Err(KeeperError::Pool(_) | KeeperError::SamePool(_)) if known.is_deleted() => return Ok(found),
+            Err(KeeperError::Pool(_) | KeeperError::SamePool(_)) if replica_set.is_deleted() => return Ok(found),
             // These are the files of another host. A copy that is given up leaves the record without them.
-            Err(KeeperError::SamePool(_)) if known.copy(self.parts.host).is_some_and(|copy| copy.drop) => {
+            Err(KeeperError::SamePool(_))
+                if replica_set
+                    .replica(self.deps.host)
+                    .is_some_and(|replica| replica.is_surplus) =>
+            {
                 return Ok(found);
             }
             Err(error) => return Err(error),
         };
-        if known.copy(self.parts.host).is_some_and(is_trusted) {
+        if replica_set.replica(self.deps.host).is_some_and(is_trusted) {
             for pool in spec.own_pools() {
-                if self.stamps.check(&pool).await? == PoolDisk::Replaced {
+                if self.stamps.check(&pool).await? == PoolDiskState::Replaced {
                     tracing::warn!(vm = %self.vm, %pool, "the pool was restored or replaced: discarding this replica");
-                    found.disk = PoolDisk::Replaced;
+                    found.disk = PoolDiskState::Replaced;
                 }
             }
         }
@@ -263,30 +271,30 @@ impl Keeper {
     }
 
     /// The open exports. One that is asked for counts as closed: it is opened anew, with the new key.
-    async fn exports(&mut self) -> Result<BTreeSet<CopiesEpoch>, KeeperError> {
+    async fn exports(&mut self) -> Result<BTreeSet<ReplicaEpoch>, KeeperError> {
         if self.exports.is_none() {
-            let all = files::exports(&self.parts).await?.into_iter();
+            let all = files::exports(&self.deps).await?.into_iter();
             self.exports = Some(
                 all.filter(|(vm, ..)| *vm == self.vm)
                     .map(|(_, number, _)| number)
                     .collect(),
             );
         }
-        let asked = self.opening.as_ref().map(|open| open.export);
+        let requested = self.pending_open.as_ref().map(|open| open.export);
         let open = self.exports.iter().flatten().copied();
-        Ok(open.filter(|number| Some(*number) != asked).collect())
+        Ok(open.filter(|number| Some(*number) != requested).collect())
     }
 
     async fn commit(&mut self, write: Transaction) -> Result<u64, KeeperError> {
-        let committed = self.parts.commit(write).await;
-        if !matches!(committed, Err(KeeperError::Write(WriteError::Raced))) {
-            self.is_answered = committed.is_ok();
+        let committed = self.deps.commit(write).await;
+        if !matches!(committed, Err(KeeperError::Write(WriteError::Conflict))) {
+            self.is_commit_known = committed.is_ok();
         }
         committed
     }
 
     /// A VM gets its record when it starts, or while it runs with the disks that it is to have.
-    async fn without_record(
+    async fn step_without_record(
         &mut self,
         view: &ClusterView,
         boot: BootId,
@@ -297,139 +305,149 @@ impl Keeper {
                 let state = machine.state().borrow().clone();
                 is_claimed(view, machine) && is_steady(&state) && record::have_same_files(&state.spec, spec)
             }
-            None => self.starting.is_some(),
+            None => self.pending_start.is_some(),
         };
-        let stored = view.vms.get(&self.vm).filter(|vm| record::is_wanted(vm));
+        let stored = view.vms.get(&self.vm).filter(|vm| record::is_required(vm));
         let spec = stored.and_then(|vm| Some(vm.record.as_ref()?.value.spec()));
         let Some(spec) = spec.filter(is_due) else {
-            self.let_start(false);
+            self.allow_start(false);
             return Ok(false);
         };
-        if machine.is_some() && !Copies::are_possible(&self.parts.directory_of(self.vm)) {
+        if machine.is_some() && !Replication::is_enabled(&self.deps.runtime_dir(self.vm)) {
             return Err(KeeperError::NeedsRestart);
         }
-        let Some((copy, write)) = record::create(view, self.vm, self.parts.host, boot, machine.is_some()) else {
-            self.refuse("the VM has moved to another host");
+        let Some((replica, write)) = record::create(view, self.vm, self.deps.host, boot, machine.is_some()) else {
+            self.reject_pending("the VM has moved to another host");
             return Ok(false);
         };
-        Files::find(&self.parts, self.vm, spec.clone())
+        ReplicaFiles::find(&self.deps, self.vm, spec.clone())
             .await?
-            .name(copy)
+            .write_id(replica)
             .await?;
-        self.stamps.raise_all(spec).await?;
+        self.stamps.increment_all(spec).await?;
         self.commit(write).await?;
         Ok(true)
     }
 
-    async fn with_files(
+    async fn execute_replica_action(
         &mut self,
-        action: replica::Action,
-        known: &Known<'_>,
-        files: Option<Files>,
+        action: replica::ReplicaAction,
+        replica_set: &ReplicaSet<'_>,
+        files: Option<ReplicaFiles>,
     ) -> Result<bool, KeeperError> {
-        use replica::Action;
+        use replica::ReplicaAction;
         match (action, files) {
-            (Action::Commit(write), files) => {
+            (ReplicaAction::Commit(write), files) => {
                 self.commit(*write).await?;
                 // Kept disks are plain volumes from now on.
-                if let Some(files) = files.filter(|_| known.is_deleted()) {
-                    files.forget_name().await?;
+                if let Some(files) = files.filter(|_| replica_set.is_deleted()) {
+                    files.remove_id().await?;
                 }
             }
-            (Action::KillExport(_), _) => {
-                files::close_all(&self.parts, |vm| vm == self.vm).await?;
+            (ReplicaAction::KillExport(_), _) => {
+                files::close_all(&self.deps, |vm| vm == self.vm).await?;
                 self.exports = None;
             }
-            (Action::PutAside, Some(files)) => files.put_aside().await?,
-            (Action::Create(copy), Some(files)) => match &self.opening {
-                Some(request) => files.create(copy, request).await?,
+            (ReplicaAction::Quarantine, Some(files)) => files.move_aside().await?,
+            (ReplicaAction::Create(replica), Some(files)) => match &self.pending_open {
+                Some(request) => files.create(replica, request).await?,
                 None => return Ok(false),
             },
-            (Action::Delete, Some(files)) => files.delete().await?,
-            (Action::Export(number), Some(files)) => return self.export(known, number, &files).await,
-            (Action::WaitForQemu, _) | (_, None) => return Ok(false),
+            (ReplicaAction::Delete, Some(files)) => files.delete().await?,
+            (ReplicaAction::Export(number), Some(files)) => return self.export(replica_set, number, &files).await,
+            (ReplicaAction::WaitForQemu, _) | (_, None) => return Ok(false),
         }
         Ok(true)
     }
 
-    async fn export(&mut self, known: &Known<'_>, number: CopiesEpoch, files: &Files) -> Result<bool, KeeperError> {
-        let name = known.copy(self.parts.host).and_then(name_of);
-        let open = self.opening.as_ref().filter(|open| open.export == number);
-        let (Some(open), Some(name), Some(spec)) = (open, name, known.spec()) else {
-            self.refuse("this export is no longer needed");
+    async fn export(
+        &mut self,
+        replica_set: &ReplicaSet<'_>,
+        number: ReplicaEpoch,
+        files: &ReplicaFiles,
+    ) -> Result<bool, KeeperError> {
+        let name = replica_set.replica(self.deps.host).and_then(replica_name);
+        let open = self.pending_open.as_ref().filter(|open| open.export == number);
+        let (Some(open), Some(name), Some(spec)) = (open, name, replica_set.spec()) else {
+            self.reject_pending("this export is no longer needed");
             return Ok(false);
         };
         self.exports = None;
-        self.stamps.raise_all(spec).await?;
+        self.stamps.increment_all(spec).await?;
         let opened = async {
             files
-                .open(open, &name, own_address(&self.parts, known.view).await?)
+                .open(open, &name, listen_address(&self.deps, replica_set.view).await?)
                 .await
         };
         // The VM's host tries again, with another export.
         if let Err(error) = opened.await {
-            self.refuse(&chain(&error));
+            self.reject_pending(&error_chain(&error));
         }
-        self.opening = None;
+        self.pending_open = None;
         Ok(true)
     }
 
-    fn facts<'a>(&self, known: &'a Known<'a>, heard: &Heard, boot: BootId) -> owner::Facts<'a> {
+    fn primary_inputs<'a>(
+        &self,
+        replica_set: &'a ReplicaSet<'a>,
+        heartbeat_ages: &HeartbeatAges,
+        boot: BootId,
+    ) -> primary::PrimaryInput<'a> {
         const NOBODY: &BTreeSet<HostId> = &BTreeSet::new();
-        owner::Facts {
-            known,
-            me: self.parts.host,
+        primary::PrimaryInput {
+            set: replica_set,
+            host: self.deps.host,
             boot,
             has_disks: true,
-            is_answered: self.is_answered,
+            is_commit_resolved: self.is_commit_known,
             flushed_at: self.flushed_at,
-            nobody_there_ms: known.nobody_there_ms(heard),
+            unavailable_ms: replica_set.unavailable_ms(heartbeat_ages),
             now_ms: wall_ms(),
-            unfit: NOBODY,
+            failed_hosts: NOBODY,
             qemu: None,
         }
     }
 
-    async fn without_qemu(
+    async fn step_without_qemu(
         &mut self,
-        known: &Known<'_>,
-        heard: &Heard,
+        replica_set: &ReplicaSet<'_>,
+        heartbeat_ages: &HeartbeatAges,
         boot: BootId,
-        found: Found,
+        found: LocalReplica,
     ) -> Result<bool, KeeperError> {
-        if let (Some(write), Some(files)) = (record::remove(known), &found.files) {
+        if let (Some(write), Some(files)) = (record::remove(replica_set), &found.files) {
             self.commit(write).await?;
-            self.let_start(false);
-            files.forget_name().await?;
+            self.allow_start(false);
+            files.remove_id().await?;
             return Ok(true);
         }
-        let mine = known.copy(self.parts.host).map(|copy| copy.id);
-        let facts = owner::Facts {
-            has_disks: found.copy == mine,
-            ..self.facts(known, heard, boot)
+        let mine = replica_set.replica(self.deps.host).map(|replica| replica.id);
+        let inputs = primary::PrimaryInput {
+            has_disks: found.replica_id == mine,
+            ..self.primary_inputs(replica_set, heartbeat_ages, boot)
         };
-        match owner::step(&facts) {
-            Some(owner::Action::Commit(write)) => drop(self.commit(*write).await?),
-            Some(owner::Action::Start(write)) if self.starting.is_some() => {
+        match primary::step(&inputs) {
+            Some(primary::PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
+            Some(primary::PrimaryAction::Start(write)) if self.pending_start.is_some() => {
                 self.commit(*write).await?;
-                self.let_start(true);
+                self.allow_start(true);
             }
-            _ if mine.is_some() && !facts.has_disks => {
-                self.refuse("the disk files are missing on this host. Is the correct file system mounted?");
+            _ if mine.is_some() && !inputs.has_disks => {
+                self.reject_pending("the disk files are missing on this host. Is the correct file system mounted?");
                 return Ok(false);
             }
             _ => {
-                self.refuse(&told(known, time_text));
+                self.reject_pending(&describe(replica_set, format_time));
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    async fn with_qemu(
+    async fn step_with_qemu(
         &mut self,
-        known: &Known<'_>,
-        heard: &Heard,
+        replica_set: &ReplicaSet<'_>,
+        heartbeat_ages: &HeartbeatAges,
         boot: BootId,
         machine: &Machine,
     ) -> Result<bool, KeeperError> {
@@ -438,70 +456,73 @@ impl Keeper {
             QemuRunState::FinishMigrate | QemuRunState::PostMigrate
         );
         // QEMU may have given up its disks, or not have taken them yet.
-        if !is_claimed(known.view, machine) || known.is_switching() || is_sent {
+        if !is_claimed(replica_set.view, machine) || replica_set.is_switching_over() || is_sent {
             return Ok(false);
         }
-        let mut running = match self.running.take() {
+        let mut running = match self.primary.take() {
             Some(running) => running,
-            None => Running::connect(&self.parts, &self.shared, known, machine).await?,
+            None => PrimaryReplicator::connect(&self.deps, &self.shared, replica_set, machine).await?,
         };
-        let stepped = self.step_with(&mut running, known, heard, boot).await;
-        self.running = Some(running);
+        let stepped = self.step_primary(&mut running, replica_set, heartbeat_ages, boot).await;
+        self.primary = Some(running);
         stepped
     }
 
-    async fn step_with(
+    async fn step_primary(
         &mut self,
-        running: &mut Running,
-        known: &Known<'_>,
-        heard: &Heard,
+        running: &mut PrimaryReplicator,
+        replica_set: &ReplicaSet<'_>,
+        heartbeat_ages: &HeartbeatAges,
         boot: BootId,
     ) -> Result<bool, KeeperError> {
-        use owner::Action;
-        let (qemu, unfit) = (running.observe(known), running.unfit(known));
-        let facts = owner::Facts {
+        use primary::PrimaryAction;
+        let (qemu, unfit) = (running.observe(replica_set), running.ineligible_hosts(replica_set));
+        let inputs = primary::PrimaryInput {
             qemu: Some(&qemu),
-            unfit: &unfit,
-            ..self.facts(known, heard, boot)
+            failed_hosts: &unfit,
+            ..self.primary_inputs(replica_set, heartbeat_ages, boot)
         };
-        match owner::step(&facts) {
-            Some(Action::Commit(write)) => drop(self.commit(*write).await?),
-            Some(Action::Copy {
+        match primary::step(&inputs) {
+            Some(PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
+            Some(PrimaryAction::StartResync {
                 commit,
                 to,
                 export,
                 full,
             }) => {
-                running.tidy().await?;
+                running.clean_up_detached().await?;
                 // After the commit the copy is a mixture. That of a dead host has to stay usable, if older.
-                if let Err(error) = reach(&self.parts, known.view, to).await {
-                    running.postpone(to, &known.view.host_name(to), &chain(&error));
+                if let Err(error) = ping(&self.deps, replica_set.view, to).await {
+                    running.postpone_join(to, &replica_set.view.host_name(to), &error_chain(&error));
                     return Ok(true);
                 }
                 let revision = self.commit(*commit).await?;
-                running.begin_join(known, to, (export, revision), full)?;
+                running.begin_join(replica_set, to, (export, revision), full)?;
             }
-            Some(Action::Quit) => {
-                let Some(is_flushed) = running.let_end().await else {
+            Some(PrimaryAction::Quit) => {
+                let Some(is_flushed) = running.flush_and_allow_exit().await else {
                     return Ok(false);
                 };
-                self.flushed_at = is_flushed.then_some(known.copies.value.epoch);
+                self.flushed_at = is_flushed.then_some(replica_set.replicas.value.epoch);
             }
-            Some(action) => running.carry_out(known, &action).await?,
+            Some(action) => running.execute(replica_set, &action).await?,
             None if qemu.is_frozen => return Ok(false),
-            None if known.copies.value.moving.is_some() => return Ok(false),
-            None if let Some(write) = known.ready_to_migrate().filter(|_| qemu.join.is_none()) => {
+            None if replica_set.replicas.value.moving.is_some() => return Ok(false),
+            None if let Some(write) = replica_set.ready_to_migrate().filter(|_| qemu.resync.is_none()) => {
                 self.commit(write).await?;
             }
-            None if let Some(why) = known.destination().and_then(|host| running.keeps_failing(host)) => {
-                self.give_up_migration(&why).await?;
+            None if let Some(why) = replica_set
+                .destination()
+                .and_then(|host| running.persistent_failure(host)) =>
+            {
+                self.abort_migration(&why).await?;
             }
             None => {
-                if running.grow(known).await? {
+                if running.grow(replica_set).await? {
                     return Ok(true);
                 }
                 running.maintain().await?;
-                let Some(write) = record::remove(known).filter(|_| qemu.replicas.is_empty()) else {
+                let Some(write) = record::remove(replica_set).filter(|_| qemu.replicas.is_empty()) else {
                     return Ok(false);
                 };
                 self.commit(write).await?;

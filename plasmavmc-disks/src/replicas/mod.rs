@@ -4,8 +4,8 @@
 //! ```text
 //!   keeper   the task: the record, requests, and commits
 //!   files    the files of the copy, and the programs that write them for another host
-//!   owner    on the VM's host: which replicas its QEMU writes to
-//!   fill     brings a replica up to date while the guest runs
+//!   primary  on the VM's host: which replicas its QEMU writes to
+//!   resync   brings a replica up to date while the guest runs
 //!   stamps   notices a pool that was restored from a backup
 //! ```
 //! The loop of the VMs still claims, starts and ends QEMU. It asks the keeper before a start, and lets the guest execute
@@ -14,9 +14,9 @@
 //! Must never: act before the loop of the VMs has said whether there is a QEMU.
 
 mod files;
-mod fill;
 mod keeper;
-mod owner;
+mod primary;
+mod resync;
 mod stamps;
 
 use std::collections::BTreeMap;
@@ -27,19 +27,19 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use parking_lot::Mutex;
-use plasmavmc_core::replicas::{Known, record};
-use plasmavmc_core::room;
-use plasmavmc_core::room::{Pools, Room};
-use plasmavmc_core::session::Rights;
+use plasmavmc_core::disk_space;
+use plasmavmc_core::disk_space::{PoolSpaceMap, VmSpaceStatus};
+use plasmavmc_core::replicas::{ReplicaSet, record};
+use plasmavmc_core::session::HostRights;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::{Machine, MachineError};
-use plasmavmc_kvm::replicas::{Copies, CopiesError, ReplicaKey};
+use plasmavmc_kvm::replicas::{ReplicaKey, Replication, ReplicationError};
 use plasmavmc_proto::node::{OpenReplicaRequest, OpenReplicaResponse};
 use plasmavmc_storage::replicas::ReplicaError;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, CacheError, WriteError, commit, task};
-use plasmavmc_types::{CopiesEpoch, Disk, HostId, PoolName, VmId, VmSpec};
+use plasmavmc_types::{Disk, HostId, PoolName, ReplicaEpoch, VmId, VmSpec};
 use rustls::ClientConfig;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -51,11 +51,11 @@ use crate::context::{DiskContext, StorageError};
 use crate::pools::identity::PoolError;
 
 /// How many requests may wait for a keeper, and how many answers for the host that has asked.
-const QUEUE: usize = 8;
+const QUEUE_CAPACITY: usize = 8;
 /// The view shows a commit within milliseconds.
-const SEEN_WITHIN: Duration = Duration::from_secs(5);
+const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Before a start, a keeper may have to end the programs of the replica.
-const READY_WITHIN: Duration = Duration::from_secs(40);
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Why a step has failed. It is tried again.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ enum KeeperError {
     #[error(transparent)]
     Cache(#[from] CacheError),
     #[error(transparent)]
-    Qemu(#[from] CopiesError),
+    Qemu(#[from] ReplicationError),
     #[error(transparent)]
     Machine(#[from] MachineError),
     #[error(transparent)]
@@ -86,7 +86,7 @@ enum KeeperError {
     #[error("pool {0} was restored from a backup or replaced: waiting for its replicas to be discarded")]
     Restored(PoolName),
     #[error("pool {0} {1}")]
-    NoRoom(PoolName, String),
+    NoSpace(PoolName, String),
     #[error("the VM was started without replication support: restart the VM once")]
     NeedsRestart,
     #[error("{0}")]
@@ -101,25 +101,25 @@ impl From<Status> for KeeperError {
 
 /// What all keepers use.
 #[derive(Debug)]
-pub struct Parts {
+pub struct KeeperDeps {
     pub host: HostId,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
     pub context: Arc<DiskContext>,
-    pub rights: watch::Receiver<Rights>,
+    pub rights: watch::Receiver<HostRights>,
     pub tls: Arc<ClientConfig>,
     pub stop: CancellationToken,
 }
 
-impl Parts {
+impl KeeperDeps {
     /// Returns once the view shows the commit.
     async fn commit(&self, write: Transaction) -> Result<u64, KeeperError> {
         let revision = commit(&*self.kv, write).await?.revision;
-        self.cache.reached(revision, SEEN_WITHIN).await?;
+        self.cache.wait_for_revision(revision, CACHE_SYNC_TIMEOUT).await?;
         Ok(revision)
     }
 
-    fn directory_of(&self, vm: VmId) -> PathBuf {
+    fn runtime_dir(&self, vm: VmId) -> PathBuf {
         self.context.kvm.vms.join(vm.to_string())
     }
 
@@ -131,7 +131,7 @@ impl Parts {
 
 /// Whether the VM has a QEMU on this host.
 #[derive(Debug, Clone, Default)]
-pub enum Presence {
+pub enum QemuPresence {
     /// It has not been looked for yet, or could not be taken over.
     #[default]
     Unknown,
@@ -139,80 +139,80 @@ pub enum Presence {
     Present(Machine),
 }
 
-enum Request {
+enum KeeperRequest {
     /// QEMU is about to be started. The answer says whether with replicated disks, or why it has to wait.
     Start(oneshot::Sender<Result<bool, String>>),
-    Open(Open),
+    OpenExport(OpenExport),
 }
 
 /// The VM's host wants to write to the copy here.
-struct Open {
-    export: CopiesEpoch,
+struct OpenExport {
+    export: ReplicaEpoch,
     compare: bool,
     key: ReplicaKey,
     sizes_mb: BTreeMap<String, u64>,
-    taken_bytes: BTreeMap<String, u64>,
-    answers: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
+    allocated_bytes: BTreeMap<String, u64>,
+    responses: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
 }
 
-impl Open {
+impl OpenExport {
     /// The disks of a VM, as large as its QEMU has them.
     fn disks(&self, spec: &VmSpec) -> Vec<Disk> {
         let sized = |disk: &Disk| Disk {
             size_mb: self.sizes_mb.get(disk.name.as_str()).copied().unwrap_or(disk.size_mb),
             ..disk.clone()
         };
-        spec.written_disks().map(sized).collect()
+        spec.writable_disks().map(sized).collect()
     }
 }
 
 /// What a keeper shares with those who wake it.
 #[derive(Debug, Default)]
-struct Shared {
+struct KeeperShared {
     wake: Notify,
-    presence: Mutex<Presence>,
+    presence: Mutex<QemuPresence>,
     /// Why the keeper does not get on, for people.
     problem: Mutex<Option<String>>,
 }
 
 #[derive(Debug, Clone)]
-struct Handle {
+struct KeeperHandle {
     /// The keeper ends when this is dropped.
-    requests: mpsc::Sender<Request>,
-    shared: Arc<Shared>,
+    requests: mpsc::Sender<KeeperRequest>,
+    shared: Arc<KeeperShared>,
 }
 
 /// The keepers of this host. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Keepers {
-    parts: Arc<Parts>,
-    stamps: Arc<stamps::Stamps>,
-    handles: Arc<Mutex<BTreeMap<VmId, Handle>>>,
+    deps: Arc<KeeperDeps>,
+    stamps: Arc<stamps::PoolStamper>,
+    handles: Arc<Mutex<BTreeMap<VmId, KeeperHandle>>>,
     tasks: TaskTracker,
 }
 
 impl Keepers {
-    pub fn start(parts: Parts) -> Self {
-        let parts = Arc::new(parts);
+    pub fn start(deps: KeeperDeps) -> Self {
+        let deps = Arc::new(deps);
         let keepers = Self {
-            stamps: Arc::new(stamps::Stamps::new(Arc::clone(&parts))),
-            parts,
+            stamps: Arc::new(stamps::PoolStamper::new(Arc::clone(&deps))),
+            deps,
             handles: Arc::default(),
             tasks: TaskTracker::new(),
         };
         let stamps = Arc::clone(&keepers.stamps);
-        keepers.spawn(async move { stamps.keep_raising().await });
-        keepers.spawn(files::watch_for_stalls(Arc::clone(&keepers.parts)));
+        keepers.spawn(async move { stamps.run().await });
+        keepers.spawn(files::watch_for_stalls(Arc::clone(&keepers.deps)));
         keepers
     }
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.tasks
-            .spawn(task::boxed(self.parts.stop.clone().run_until_cancelled_owned(work)));
+            .spawn(task::boxed(self.deps.stop.clone().run_until_cancelled_owned(work)));
     }
 
     /// Waits for the tasks, which end with the host agent. The programs of replicas keep running.
-    pub async fn ended(&self) {
+    pub async fn wait_stopped(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -220,40 +220,45 @@ impl Keepers {
     /// The VMs that need a keeper on this host, or have one.
     pub fn vms(&self) -> Vec<VmId> {
         let mut vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
-        self.parts.cache.read(|view| {
-            let replicated = view.vms.iter().filter(|(_, vm)| vm.copies.is_some());
+        self.deps.cache.read(|view| {
+            let replicated = view.vms.iter().filter(|(_, vm)| vm.replicas.is_some());
             vms.extend(replicated.map(|(id, _)| *id).filter(|id| self.is_needed(view, *id)));
         });
         vms
     }
 
     /// Ends the programs that an earlier server has left for VMs of which this host no longer has a copy.
-    pub fn end_leftovers(&self) {
+    pub fn stop_orphaned_daemons(&self) {
         let keepers = self.clone();
         self.spawn(async move {
-            let is_needed = |vm| keepers.parts.cache.read(|view| keepers.is_needed(view, vm));
-            if let Err(error) = files::close_all(&keepers.parts, |vm| !is_needed(vm)).await {
-                tracing::warn!(error = %chain(&error), "failed to stop the storage daemon of a replica");
+            let is_needed = |vm| keepers.deps.cache.read(|view| keepers.is_needed(view, vm));
+            if let Err(error) = files::close_all(&keepers.deps, |vm| !is_needed(vm)).await {
+                tracing::warn!(error = %error_chain(&error), "failed to stop the storage daemon of a replica");
             }
         });
     }
 
     /// Ends the programs of replicas that would grow in a pool that is nearly full. Their guests go on without them.
     /// Otherwise they would fill the disk of the store, and this host could not even learn that it may delete them.
-    pub fn note_room(&self, pools: &Pools) {
+    pub fn on_pool_space_changed(&self, pools: &PoolSpaceMap) {
         let vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
         let is_short = |vm: &VmId| {
-            let spec = self.parts.cache.read(|view| Known::of(view, *vm)?.spec().cloned());
-            spec.is_some_and(|spec| matches!(room::of_vm(*vm, &spec, pools, false), Room::Short(_)))
+            let spec = self.deps.cache.read(|view| ReplicaSet::of(view, *vm)?.spec().cloned());
+            spec.is_some_and(|spec| {
+                matches!(
+                    disk_space::vm_space_status(*vm, &spec, pools, false),
+                    VmSpaceStatus::Low(_)
+                )
+            })
         };
         let short: Vec<VmId> = vms.into_iter().filter(is_short).collect();
         if short.is_empty() {
             return;
         }
-        let parts = Arc::clone(&self.parts);
+        let deps = Arc::clone(&self.deps);
         self.spawn(async move {
-            if let Err(error) = files::close_all(&parts, |vm| short.contains(&vm)).await {
-                tracing::warn!(error = %chain(&error), "failed to stop the storage daemon of a replica");
+            if let Err(error) = files::close_all(&deps, |vm| short.contains(&vm)).await {
+                tracing::warn!(error = %error_chain(&error), "failed to stop the storage daemon of a replica");
             }
         });
     }
@@ -261,12 +266,12 @@ impl Keepers {
     fn is_needed(&self, view: &ClusterView, vm: VmId) -> bool {
         view.vms
             .get(&vm)
-            .is_some_and(|vm| record::needs_keeper(vm, self.parts.host))
+            .is_some_and(|vm| record::needs_keeper(vm, self.deps.host))
     }
 
     /// Something about this VM has changed. Starts, wakes or ends its keeper.
-    pub fn note(&self, vm: VmId, presence: impl FnOnce() -> Presence) {
-        if !self.parts.cache.read(|view| self.is_needed(view, vm)) {
+    pub fn notify(&self, vm: VmId, presence: impl FnOnce() -> QemuPresence) {
+        if !self.deps.cache.read(|view| self.is_needed(view, vm)) {
             self.handles.lock().remove(&vm);
             return;
         }
@@ -275,92 +280,96 @@ impl Keepers {
         shared.wake.notify_one();
     }
 
-    fn handle(&self, vm: VmId) -> Handle {
+    fn handle(&self, vm: VmId) -> KeeperHandle {
         let mut handles = self.handles.lock();
         let handle = handles.entry(vm).or_insert_with(|| {
-            let (requests, taken) = mpsc::channel(QUEUE);
-            let shared = Arc::<Shared>::default();
+            let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
+            let shared = Arc::<KeeperShared>::default();
             let keeper = keeper::Keeper::new(
-                Arc::clone(&self.parts),
+                Arc::clone(&self.deps),
                 Arc::clone(&self.stamps),
                 vm,
                 Arc::clone(&shared),
             );
             self.spawn(keeper.run(taken));
-            Handle { requests, shared }
+            KeeperHandle { requests, shared }
         });
         handle.clone()
     }
 
     /// What keeps copies from being in sync, for people.
     pub fn warnings(&self) -> Vec<String> {
-        let problem = |(vm, handle): (&VmId, &Handle)| Some((*vm, handle.shared.problem.lock().clone()?));
+        let problem = |(vm, handle): (&VmId, &KeeperHandle)| Some((*vm, handle.shared.problem.lock().clone()?));
         let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
-        let told = |(vm, problem)| {
-            let name = self.parts.cache.read(|view| view.vm_name(vm));
+        let describe = |(vm, problem)| {
+            let name = self.deps.cache.read(|view| view.vm_name(vm));
             format!("replication of VM {name}: {problem}")
         };
-        problems.into_iter().map(told).collect()
+        problems.into_iter().map(describe).collect()
     }
 
     /// Returns once QEMU may open the disks of a VM, and whether they are replicated.
     pub async fn before_start(&self, vm: VmId, spec: &VmSpec) -> Result<bool, StorageError> {
-        let has_record = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
-        if !spec.is_replicated() && !self.parts.cache.read(has_record) {
+        let has_record = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.replicas.is_some());
+        if !spec.is_replicated() && !self.deps.cache.read(has_record) {
             return Ok(false);
         }
-        let (answer, answered) = oneshot::channel();
-        let asked = async {
-            self.handle(vm).requests.send(Request::Start(answer)).await.ok()?;
-            answered.await.ok()
+        let (answer, receiver) = oneshot::channel();
+        let request = async {
+            self.handle(vm).requests.send(KeeperRequest::Start(answer)).await.ok()?;
+            receiver.await.ok()
         };
-        let answer = timeout(READY_WITHIN, asked).await.ok().flatten();
+        let answer = timeout(READY_TIMEOUT, request).await.ok().flatten();
         let answer = answer.unwrap_or_else(|| Err("the replicas are not ready yet".to_owned()));
-        answer.map_err(StorageError::Copies)
+        answer.map_err(StorageError::Replication)
     }
 
     /// Lets the QEMU that waits for the memory of a VM mark what its guest will write. The other copies are equal when
     /// it arrives, so they need only that to join again.
     pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
-        let others: Vec<CopiesEpoch> = self.parts.cache.read(|view| {
-            let known = Known::of(view, vm);
-            let others = known.iter().flat_map(|known| known.in_set_except(self.parts.host));
-            others.map(|(_, copy)| copy.id).collect()
+        let others: Vec<ReplicaEpoch> = self.deps.cache.read(|view| {
+            let replica_set = ReplicaSet::of(view, vm);
+            let others = replica_set
+                .iter()
+                .flat_map(|replica_set| replica_set.in_set_except(self.deps.host));
+            others.map(|(_, replica)| replica.id).collect()
         });
-        let track = async |copy: CopiesEpoch| {
-            let copies = Copies::connect(&self.parts.directory_of(vm), spec, self.parts.user()).await?;
-            let tracked = copies.track(&copy.to_string()).await;
-            copies.close().await;
+        let track = async |replica: ReplicaEpoch| {
+            let replication = Replication::connect(&self.deps.runtime_dir(vm), spec, self.deps.user()).await?;
+            let tracked = replication.track(&replica.to_string()).await;
+            replication.close().await;
             tracked
         };
-        for copy in others {
-            track(copy).await.map_err(|error| StorageError::Copies(chain(&error)))?;
+        for replica in others {
+            track(replica)
+                .await
+                .map_err(|error| StorageError::Replication(error_chain(&error)))?;
         }
         Ok(())
     }
 
     /// Returns once no program of a replica has the disks of a VM open that has migrated here.
     pub async fn before_arrival(&self, vm: VmId) -> Result<(), StorageError> {
-        if self.parts.cache.read(|view| Known::of(view, vm).is_none()) {
+        if self.deps.cache.read(|view| ReplicaSet::of(view, vm).is_none()) {
             return Ok(());
         }
-        let closed = files::close_all(&self.parts, |other| other == vm).await;
-        closed.map_err(|error| StorageError::Copies(chain(&error)))
+        let closed = files::close_all(&self.deps, |other| other == vm).await;
+        closed.map_err(|error| StorageError::Replication(error_chain(&error)))
     }
 
     /// The copy that the files of a VM on this host are. If their pool was restored, it counts as known from now on, so
     /// that they are not given up again once an operator has accepted them.
-    pub async fn find(&self, vm: &str) -> Result<Option<CopiesEpoch>, Status> {
+    pub async fn find_replica(&self, vm: &str) -> Result<Option<ReplicaEpoch>, Status> {
         let vm: VmId = vm.parse().map_err(|_| Status::invalid_argument("invalid VM ID"))?;
-        let spec = self.parts.cache.read(|view| Known::of(view, vm)?.spec().cloned());
+        let spec = self.deps.cache.read(|view| ReplicaSet::of(view, vm)?.spec().cloned());
         let Some(spec) = spec else { return Ok(None) };
         let found = async {
-            self.stamps.raise_all(&spec).await?;
-            let files = files::Files::find(&self.parts, vm, spec).await?;
-            files.copy(Vec::new()).await
+            self.stamps.increment_all(&spec).await?;
+            let files = files::ReplicaFiles::find(&self.deps, vm, spec).await?;
+            files.read_id(Vec::new()).await
         };
-        let found = found.await.map_err(|error| Status::unavailable(chain(&error)))?;
-        Ok(found.filter(|copy| *copy != files::FOREIGN))
+        let found = found.await.map_err(|error| Status::unavailable(error_chain(&error)))?;
+        Ok(found.filter(|replica| *replica != files::FOREIGN_ID))
     }
 
     /// Opens the copy on this host for the QEMU of another one.
@@ -371,28 +380,32 @@ impl Keepers {
         let (Ok(vm), Ok(key)) = (request.vm.parse(), request.key.try_into()) else {
             return Err(Status::invalid_argument("invalid VM ID or key"));
         };
-        let reached = self.parts.cache.reached(request.revision, SEEN_WITHIN).await;
-        reached.map_err(|error| Status::unavailable(chain(&error)))?;
-        if !self.parts.cache.read(|view| self.is_needed(view, vm)) {
+        let reached = self
+            .deps
+            .cache
+            .wait_for_revision(request.revision, CACHE_SYNC_TIMEOUT)
+            .await;
+        reached.map_err(|error| Status::unavailable(error_chain(&error)))?;
+        if !self.deps.cache.read(|view| self.is_needed(view, vm)) {
             return Err(Status::not_found("the host has no replica"));
         }
-        let (answers, answered) = mpsc::channel(QUEUE);
-        let open = Open {
-            export: CopiesEpoch::from_raw(request.export),
+        let (responses, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let open = OpenExport {
+            export: ReplicaEpoch::from_raw(request.export),
             compare: request.compare,
             key: ReplicaKey(key),
             sizes_mb: request.sizes_mb,
-            taken_bytes: request.taken_bytes,
-            answers,
+            allocated_bytes: request.taken_bytes,
+            responses,
         };
-        let sent = self.handle(vm).requests.try_send(Request::Open(open));
+        let sent = self.handle(vm).requests.try_send(KeeperRequest::OpenExport(open));
         sent.map_err(|_| Status::unavailable("the replica is busy"))?;
-        Ok(answered)
+        Ok(receiver)
     }
 }
 
 /// Does work that may hang with a pool on a thread of its own.
-async fn on_disk<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, KeeperError> + Send + 'static,
 ) -> Result<T, KeeperError> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::from)?

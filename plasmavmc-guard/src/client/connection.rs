@@ -9,44 +9,44 @@ use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{CallError, MOST_POSTED};
-use crate::wire::socket::{self, Received};
-use crate::wire::{self, Answer, Event, Order, Refusal, ToClient, ToGuard};
+use super::{CallError, MAX_QUEUED_REQUESTS};
+use crate::wire::socket::{self, ReceiveOutcome};
+use crate::wire::{self, GuardEvent, GuardRefusal, GuardRequest, GuardResponse, ToClient, ToGuard};
 
 /// An order on its way to the guard.
 #[derive(Debug)]
-pub struct Posted {
-    pub order: Order,
+pub struct QueuedRequest {
+    pub request: GuardRequest,
     pub descriptors: Vec<OwnedFd>,
-    pub reply: oneshot::Sender<Result<Reply, CallError>>,
+    pub reply: oneshot::Sender<Result<CallReply, CallError>>,
     /// Where events are sent from now on.
-    pub events: Option<mpsc::Sender<Event>>,
+    pub events: Option<mpsc::Sender<GuardEvent>>,
 }
 
 #[derive(Debug)]
-pub struct Reply {
-    pub answer: Answer,
+pub struct CallReply {
+    pub answer: GuardResponse,
     pub descriptor: Option<OwnedFd>,
 }
 
 #[derive(Debug)]
-pub struct Connection {
+pub struct ConnectionTask {
     socket: UnixDatagram,
-    orders: mpsc::Receiver<Posted>,
+    requests: mpsc::Receiver<QueuedRequest>,
     next_number: u64,
     unsent: VecDeque<(u64, Vec<u8>, Vec<OwnedFd>)>,
-    unanswered: BTreeMap<u64, oneshot::Sender<Result<Reply, CallError>>>,
-    events: Option<mpsc::Sender<Event>>,
+    unanswered: BTreeMap<u64, oneshot::Sender<Result<CallReply, CallError>>>,
+    events: Option<mpsc::Sender<GuardEvent>>,
 }
 
 /// The connection has ended.
-struct Over;
+struct Disconnected;
 
-impl Connection {
-    pub fn new(socket: UnixDatagram, orders: mpsc::Receiver<Posted>) -> Self {
+impl ConnectionTask {
+    pub fn new(socket: UnixDatagram, requests: mpsc::Receiver<QueuedRequest>) -> Self {
         Self {
             socket,
-            orders,
+            requests,
             next_number: 1,
             unsent: VecDeque::new(),
             unanswered: BTreeMap::new(),
@@ -60,21 +60,21 @@ impl Connection {
         while self.step().await.is_ok() {}
     }
 
-    async fn step(&mut self) -> Result<(), Over> {
+    async fn step(&mut self) -> Result<(), Disconnected> {
         let mut interest = Interest::READABLE;
         if !self.unsent.is_empty() {
             interest |= Interest::WRITABLE;
         }
-        let takes_orders = !self.orders.is_closed() && self.unsent.len() < MOST_POSTED;
+        let accepts_requests = !self.requests.is_closed() && self.unsent.len() < MAX_QUEUED_REQUESTS;
         let listening = self.events.clone();
         tokio::select! {
-            posted = self.orders.recv(), if takes_orders => match posted {
-                Some(posted) => self.enqueue(posted),
-                None => self.carry_on_for_events()?,
+            queued = self.requests.recv(), if accepts_requests => match queued {
+                Some(queued) => self.enqueue(queued),
+                None => self.close_requests()?,
             },
-            () = closed(listening), if self.orders.is_closed() => return Err(Over),
+            () = closed(listening), if self.requests.is_closed() => return Err(Disconnected),
             ready = self.socket.ready(interest) => {
-                let ready = ready.map_err(|_| Over)?;
+                let ready = ready.map_err(|_| Disconnected)?;
                 if ready.is_readable() || ready.is_read_closed() {
                     self.receive()?;
                 }
@@ -84,33 +84,37 @@ impl Connection {
     }
 
     /// Called when the last client is dropped. A receiver of events may still exist.
-    fn carry_on_for_events(&mut self) -> Result<(), Over> {
-        self.orders.close();
-        if self.events.is_some() { Ok(()) } else { Err(Over) }
+    fn close_requests(&mut self) -> Result<(), Disconnected> {
+        self.requests.close();
+        if self.events.is_some() {
+            Ok(())
+        } else {
+            Err(Disconnected)
+        }
     }
 
-    fn enqueue(&mut self, posted: Posted) {
+    fn enqueue(&mut self, queued: QueuedRequest) {
         let number = self.next_number;
         self.next_number += 1;
-        let order = posted.order;
+        let order = queued.request;
         match wire::encode(&ToGuard { number, order }) {
             Ok(packet) => {
-                self.unsent.push_back((number, packet, posted.descriptors));
-                self.unanswered.insert(number, posted.reply);
-                if posted.events.is_some() {
-                    self.events = posted.events;
+                self.unsent.push_back((number, packet, queued.descriptors));
+                self.unanswered.insert(number, queued.reply);
+                if queued.events.is_some() {
+                    self.events = queued.events;
                 }
             }
             Err(error) => {
                 // If the caller gave up, it needs no answer.
-                let _ = posted.reply.send(Err(CallError::not_sent(io::Error::other(error))));
+                let _ = queued.reply.send(Err(CallError::not_sent(io::Error::other(error))));
             }
         }
         self.unanswered.retain(|_, reply| !reply.is_closed());
     }
 
     /// Sends as much as the socket accepts. The rest follows when the socket is writable again.
-    fn send_unsent(&mut self) -> Result<(), Over> {
+    fn send_unsent(&mut self) -> Result<(), Disconnected> {
         while let Some((_, packet, descriptors)) = self.unsent.front() {
             let borrowed: Vec<BorrowedFd<'_>> = descriptors.iter().map(AsFd::as_fd).collect();
             let socket = self.socket.as_fd();
@@ -122,31 +126,31 @@ impl Connection {
                     self.unsent.pop_front();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                Err(_) => return Err(Over),
+                Err(_) => return Err(Disconnected),
             }
         }
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<(), Over> {
+    fn receive(&mut self) -> Result<(), Disconnected> {
         let socket = self.socket.as_fd();
         match self.socket.try_io(Interest::READABLE, || Ok(socket::receive(socket)?)) {
-            Ok(received) => self.take(received),
+            Ok(received) => self.handle_packet(received),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
-            Err(_) => Err(Over),
+            Err(_) => Err(Disconnected),
         }
     }
 
-    fn take(&mut self, received: Received) -> Result<(), Over> {
-        let Received::Packet { bytes, descriptors } = received else {
-            return Err(Over);
+    fn handle_packet(&mut self, received: ReceiveOutcome) -> Result<(), Disconnected> {
+        let ReceiveOutcome::Packet { bytes, descriptors } = received else {
+            return Err(Disconnected);
         };
-        match wire::decode(&bytes).map_err(|_| Over)? {
-            ToClient::Answer { to: 0, answer } => Err(self.turned_away(answer)),
+        match wire::decode(&bytes).map_err(|_| Disconnected)? {
+            ToClient::Answer { to: 0, answer } => Err(self.handle_rejection(answer)),
             ToClient::Answer { to, answer } => {
                 if let Some(reply) = self.unanswered.remove(&to) {
                     let descriptor = descriptors.into_iter().next();
-                    let _ = reply.send(Ok(Reply { answer, descriptor }));
+                    let _ = reply.send(Ok(CallReply { answer, descriptor }));
                 }
                 Ok(())
             }
@@ -166,18 +170,18 @@ impl Connection {
     }
 
     /// The guard closes this connection and gives the reason, which applies to all pending calls.
-    fn turned_away(&mut self, answer: Answer) -> Over {
-        if let Answer::Refused(refusal) = answer {
+    fn handle_rejection(&mut self, answer: GuardResponse) -> Disconnected {
+        if let GuardResponse::Refused(refusal) = answer {
             for reply in std::mem::take(&mut self.unanswered).into_values() {
-                let refusal: Refusal = refusal.clone();
+                let refusal: GuardRefusal = refusal.clone();
                 let _ = reply.send(Err(CallError::Refused(refusal)));
             }
         }
-        Over
+        Disconnected
     }
 }
 
-async fn closed(events: Option<mpsc::Sender<Event>>) {
+async fn closed(events: Option<mpsc::Sender<GuardEvent>>) {
     match events {
         Some(events) => events.closed().await,
         None => std::future::ready(()).await,

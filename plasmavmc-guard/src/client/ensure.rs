@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::{Client, EnsureError};
 
-const START_PATIENCE: Duration = Duration::from_secs(12);
+const START_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Connects to the guard that serves a directory, and starts one if none does. The new guard has its own session and is
 /// not a child of this process. Concurrent callers get the same guard.
@@ -33,9 +33,9 @@ pub async fn ensure_running(directory: &Path, program: &Path) -> Result<Client, 
         let child = tokio::task::spawn_blocking(move || command.spawn()).await??;
         child.wait_with_output().await
     };
-    let output = timeout(START_PATIENCE, starting)
+    let output = timeout(START_TIMEOUT, starting)
         .await
-        .map_err(|_| EnsureError::TimedOut { after: START_PATIENCE })?
+        .map_err(|_| EnsureError::TimedOut { after: START_TIMEOUT })?
         .map_err(|source| EnsureError::Program {
             program: program.to_owned(),
             source,

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::wire::{Answer, Refusal};
+use crate::wire::{GuardRefusal, GuardResponse};
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot connect to the guard in {}: start the guard", .directory.display())]
@@ -18,23 +18,23 @@ pub struct ConnectError {
 pub enum CallError {
     /// The guard answered that it did not carry out the order.
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(GuardRefusal),
     /// The order never reached the guard.
     #[error("failed to send the request to the guard")]
     NotSent(#[source] io::Error),
     /// The connection broke. The order may have been carried out: connect again and list.
     #[error("lost the connection to the guard before it responded; reconnect and list its processes")]
-    Unanswered,
+    ConnectionLost,
     /// As above, but the connection still works. A late answer is discarded.
     #[error("the guard did not respond within {after:?}; list its processes before retrying")]
     TimedOut { after: Duration },
     #[error("unexpected response from the guard: {answer}")]
-    Strange { answer: String },
+    UnexpectedResponse { answer: String },
 }
 
 impl CallError {
-    pub(super) fn strange(answer: &Answer) -> Self {
-        Self::Strange {
+    pub(super) fn unexpected(answer: &GuardResponse) -> Self {
+        Self::UnexpectedResponse {
             answer: format!("{answer:?}"),
         }
     }
@@ -43,7 +43,7 @@ impl CallError {
         Self::NotSent(error.into())
     }
 
-    pub(super) fn closed_before() -> Self {
+    pub(super) fn already_closed() -> Self {
         Self::NotSent(io::Error::new(io::ErrorKind::NotConnected, "the connection is closed"))
     }
 }

@@ -23,62 +23,62 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use super::MOST_CHILDREN;
-use super::child::{Child, State};
+use super::MAX_CHILDREN;
+use super::child::{Child, ChildState};
 use super::freezing;
-use crate::identity::CommandLine;
-use crate::journal::say;
-use crate::records::{self, Found, Record};
-use crate::wire::Stale;
+use crate::identity::CommandLineMatch;
+use crate::journal::log;
+use crate::records::{self, ChildRecord, RecordFile};
+use crate::wire::StaleRecord;
 use crate::{cgroup, identity};
 
 /// The maximum number of reports on stale records that are kept.
-const MOST_STALE: usize = 64;
+const MAX_STALE: usize = 64;
 /// The attempts take one second together. An exec takes milliseconds.
-const LOOKS_DURING_EXEC: u32 = 200;
+const MAX_EXEC_POLLS: u32 = 200;
 /// The attempts take half a second together. The kernel or a sentinel needs milliseconds.
-const LOOKS_FOR_STOP: u32 = 100;
-const BETWEEN_LOOKS: Timespec = Timespec {
+const MAX_STOP_POLLS: u32 = 100;
+const POLL_INTERVAL: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 5_000_000,
 };
 
 #[derive(Debug, Default)]
-pub struct Adopted {
+pub struct AdoptedChildren {
     pub children: BTreeMap<VmId, Child>,
-    pub stale: Vec<Stale>,
+    pub stale: Vec<StaleRecord>,
 }
 
-pub fn adopt(boot_id: &str) -> io::Result<Adopted> {
-    let mut adopted = Adopted::default();
-    for Found { name, record } in records::read_all()? {
+pub fn adopt(boot_id: &str) -> io::Result<AdoptedChildren> {
+    let mut adopted = AdoptedChildren::default();
+    for RecordFile { name, record } in records::read_all()? {
         let key = record.as_ref().ok().map(|record| record.key);
-        match record.and_then(|record| take_over(record, boot_id)) {
-            Ok(mut child) if adopted.children.len() < MOST_CHILDREN => {
-                hold_still(&mut child);
-                say(&format!(
+        match record.and_then(|record| adopt_child(record, boot_id)) {
+            Ok(mut child) if adopted.children.len() < MAX_CHILDREN => {
+                freeze_if_leased(&mut child);
+                log(&format!(
                     "adopted VM {} (pid {})",
                     child.record.key.vm, child.record.pid
                 ));
                 adopted.children.insert(child.record.key.vm, child);
             }
-            Ok(_) => say(&format!(
-                "cannot adopt {name}: limit of {MOST_CHILDREN} processes reached"
+            Ok(_) => log(&format!(
+                "cannot adopt {name}: limit of {MAX_CHILDREN} processes reached"
             )),
             Err(reason) => {
-                say(&format!("discarding record {name}: {reason}"));
+                log(&format!("discarding record {name}: {reason}"));
                 records::remove_named(&name)?;
                 let record = name;
-                adopted.stale.push(Stale { record, key, reason });
+                adopted.stale.push(StaleRecord { record, key, reason });
             }
         }
     }
-    let too_many = adopted.stale.len().saturating_sub(MOST_STALE);
+    let too_many = adopted.stale.len().saturating_sub(MAX_STALE);
     adopted.stale.drain(..too_many);
     Ok(adopted)
 }
 
-fn take_over(record: Record, boot_id: &str) -> Result<Child, String> {
+fn adopt_child(record: ChildRecord, boot_id: &str) -> Result<Child, String> {
     let dropped = |reason: String| {
         if let Some(mark) = &record.cgroup {
             cgroup::remove_if_empty(mark);
@@ -87,9 +87,9 @@ fn take_over(record: Record, boot_id: &str) -> Result<Child, String> {
     };
     let state = match &record.exit {
         _ if record.boot_id != boot_id => return Err("left over from a previous boot".to_owned()),
-        Some(_) => State::Exited,
-        None => State::Adopted {
-            pidfd: hold(&record).map_err(dropped)?,
+        Some(_) => ChildState::Exited,
+        None => ChildState::Adopted {
+            pidfd: verified_pidfd(&record).map_err(dropped)?,
         },
     };
     Ok(Child {
@@ -102,39 +102,39 @@ fn take_over(record: Record, boot_id: &str) -> Result<Child, String> {
 
 /// The kernel or a sentinel has already stopped the child, unless another process has sent SIGCONT since. So it is
 /// stopped again in any case.
-fn hold_still(child: &mut Child) {
+fn freeze_if_leased(child: &mut Child) {
     if !child.is_leased() {
         if child.record.lease_order > 0 && !child.is_exited() {
-            let_go_on(child);
+            resume_unleased(child);
         }
         return;
     }
     child.set_frozen(true);
     freezing::stop(child);
-    freezing::record(child);
+    freezing::persist_record(child);
 }
 
 /// The child was leased for a while, so the death of its guard stopped it or will do so in a moment. This function
 /// waits for that signal: if it arrived after our SIGCONT, the child would stay stopped permanently.
-fn let_go_on(child: &mut Child) {
-    for _ in 0..LOOKS_FOR_STOP {
+fn resume_unleased(child: &mut Child) {
+    for _ in 0..MAX_STOP_POLLS {
         if identity::is_stopped(child.record.pid) {
             break;
         }
         // If a signal interrupts the wait, the next attempt is only earlier.
-        let _ = poll(&mut [], Some(&BETWEEN_LOOKS));
+        let _ = poll(&mut [], Some(&POLL_INTERVAL));
     }
-    if let Err(errno) = child.go_on() {
+    if let Err(errno) = child.resume() {
         let vm = child.record.key.vm;
-        say(&format!("failed to resume non-HA VM {vm}: {errno}"));
+        log(&format!("failed to resume non-HA VM {vm}: {errno}"));
     }
     // This guard did not start the child, and no sentinel watches it, so nothing will stop it next time.
     child.record.lease_order = 0;
-    freezing::record(child);
+    freezing::persist_record(child);
 }
 
 /// Returns a pidfd of the record's process, if the pid still belongs to that process.
-fn hold(record: &Record) -> Result<OwnedFd, String> {
+fn verified_pidfd(record: &ChildRecord) -> Result<OwnedFd, String> {
     let raw = record.pid;
     let pid = Pid::from_raw(raw).ok_or_else(|| format!("invalid pid {raw}"))?;
     let pidfd = pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| format!("pid {raw} not found: {errno}"))?;
@@ -146,15 +146,15 @@ fn hold(record: &Record) -> Result<OwnedFd, String> {
         ));
     }
     match command_line(raw, record.key.vm, &pidfd) {
-        Ok(Look::NamesVm | Look::StillEmpty) => Ok(pidfd),
-        Ok(Look::Other) => Err(format!("pid {raw} does not have the VM ID on its command line")),
-        Ok(Look::Ended) => Err(format!("pid {raw} has exited")),
+        Ok(CommandLineCheck::NamesVm | CommandLineCheck::StillEmpty) => Ok(pidfd),
+        Ok(CommandLineCheck::Other) => Err(format!("pid {raw} does not have the VM ID on its command line")),
+        Ok(CommandLineCheck::Ended) => Err(format!("pid {raw} has exited")),
         Err(error) => Err(format!("pid {raw} not found: {error}")),
     }
 }
 
 /// The result of reading a command line repeatedly.
-enum Look {
+enum CommandLineCheck {
     NamesVm,
     Other,
     Ended,
@@ -164,19 +164,19 @@ enum Look {
 
 /// A process that is just executing its program shows an empty command line, like one that has ended. So this function
 /// reads it repeatedly until it is not empty or the process ends.
-fn command_line(pid: i32, vm: VmId, pidfd: &OwnedFd) -> io::Result<Look> {
-    for _ in 0..LOOKS_DURING_EXEC {
+fn command_line(pid: i32, vm: VmId, pidfd: &OwnedFd) -> io::Result<CommandLineCheck> {
+    for _ in 0..MAX_EXEC_POLLS {
         match identity::command_line(pid, vm)? {
-            CommandLine::NamesVm => return Ok(Look::NamesVm),
-            CommandLine::Other => return Ok(Look::Other),
-            CommandLine::Empty if ends_within(pidfd, BETWEEN_LOOKS)? => return Ok(Look::Ended),
-            CommandLine::Empty => {}
+            CommandLineMatch::NamesVm => return Ok(CommandLineCheck::NamesVm),
+            CommandLineMatch::Other => return Ok(CommandLineCheck::Other),
+            CommandLineMatch::Empty if wait_for_exit(pidfd, POLL_INTERVAL)? => return Ok(CommandLineCheck::Ended),
+            CommandLineMatch::Empty => {}
         }
     }
-    Ok(Look::StillEmpty)
+    Ok(CommandLineCheck::StillEmpty)
 }
 
-fn ends_within(pidfd: &OwnedFd, timeout: Timespec) -> io::Result<bool> {
+fn wait_for_exit(pidfd: &OwnedFd, timeout: Timespec) -> io::Result<bool> {
     match poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&timeout)) {
         Ok(ready) => Ok(ready > 0),
         Err(Errno::INTR) => Ok(false),

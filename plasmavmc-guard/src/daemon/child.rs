@@ -6,32 +6,32 @@ use std::time::SystemTime;
 use rustix::io::Errno;
 use rustix::process::{Signal, WaitId, WaitIdOptions, WaitIdStatus, pidfd_send_signal, waitid};
 
-use super::clients::Asker;
+use super::clients::RequestOrigin;
 use crate::cgroup;
 use crate::launch::Launch;
-use crate::records::Record;
-use crate::wire::{Exit, ExitReason, Held, HeldLease, Phase, Refusal};
+use crate::records::ChildRecord;
+use crate::wire::{ChildExit, ChildInfo, ChildLease, ChildPhase, ExitReason, GuardRefusal};
 
 #[derive(Debug)]
 pub struct Child {
-    pub record: Record,
-    pub state: State,
+    pub record: ChildRecord,
+    pub state: ChildState,
     pub kill_ordered: bool,
     /// The guard sent SIGKILL because it read a higher claim.
     pub superseded: bool,
 }
 
 #[derive(Debug)]
-pub enum State {
+pub enum ChildState {
     Preparing {
         pidfd: OwnedFd,
         launch: Launch,
-        asker: Asker,
+        requester: RequestOrigin,
     },
     Registered {
         pidfd: OwnedFd,
         launch: Launch,
-        asker: Asker,
+        requester: RequestOrigin,
     },
     Running {
         pidfd: OwnedFd,
@@ -43,31 +43,33 @@ pub enum State {
     /// is `None`).
     Ending {
         pidfd: OwnedFd,
-        refusal: Refusal,
-        asker: Option<Asker>,
+        refusal: GuardRefusal,
+        requester: Option<RequestOrigin>,
     },
     /// The record holds the exit reason.
     Exited,
 }
 
 impl Child {
-    pub fn held(&self) -> Held {
+    pub fn info(&self) -> ChildInfo {
         let exit = self.record.exit.clone();
-        Held {
+        ChildInfo {
             key: self.record.key,
             pid: self.record.pid,
             start_ticks: self.record.start_ticks,
             phase: match (&self.state, exit) {
-                (State::Exited, Some(exit)) => Phase::Exited(exit),
-                (State::Exited, None) => Phase::Exited(Exit::now(ExitReason::Unknown { kill_ordered: false })),
-                (State::Preparing { .. }, _) => Phase::Preparing,
-                (State::Registered { .. }, _) => Phase::Registered,
-                (State::Running { .. }, _) => Phase::Running,
-                (State::Adopted { .. }, _) => Phase::Adopted,
-                (State::Ending { .. }, _) => Phase::Ending,
+                (ChildState::Exited, Some(exit)) => ChildPhase::Exited(exit),
+                (ChildState::Exited, None) => {
+                    ChildPhase::Exited(ChildExit::now(ExitReason::Unknown { kill_ordered: false }))
+                }
+                (ChildState::Preparing { .. }, _) => ChildPhase::Preparing,
+                (ChildState::Registered { .. }, _) => ChildPhase::Registered,
+                (ChildState::Running { .. }, _) => ChildPhase::Running,
+                (ChildState::Adopted { .. }, _) => ChildPhase::Adopted,
+                (ChildState::Ending { .. }, _) => ChildPhase::Ending,
             },
             notes: self.record.notes.clone(),
-            lease: self.record.lease.as_ref().map(|lease| HeldLease {
+            lease: self.record.lease.as_ref().map(|lease| ChildLease {
                 incarnation: lease.incarnation,
                 frozen: lease.frozen,
             }),
@@ -77,32 +79,35 @@ impl Child {
     /// The pidfd that reports the end of the process; `None` if it has ended.
     pub fn pidfd(&self) -> Option<&OwnedFd> {
         match &self.state {
-            State::Preparing { pidfd, .. }
-            | State::Registered { pidfd, .. }
-            | State::Running { pidfd }
-            | State::Adopted { pidfd }
-            | State::Ending { pidfd, .. } => Some(pidfd),
-            State::Exited => None,
+            ChildState::Preparing { pidfd, .. }
+            | ChildState::Registered { pidfd, .. }
+            | ChildState::Running { pidfd }
+            | ChildState::Adopted { pidfd }
+            | ChildState::Ending { pidfd, .. } => Some(pidfd),
+            ChildState::Exited => None,
         }
     }
 
     pub fn launch(&self) -> Option<&Launch> {
         match &self.state {
-            State::Preparing { launch, .. } | State::Registered { launch, .. } => Some(launch),
-            State::Running { .. } | State::Adopted { .. } | State::Ending { .. } | State::Exited => None,
+            ChildState::Preparing { launch, .. } | ChildState::Registered { launch, .. } => Some(launch),
+            ChildState::Running { .. }
+            | ChildState::Adopted { .. }
+            | ChildState::Ending { .. }
+            | ChildState::Exited => None,
         }
     }
 
     /// Whether its launch must finish before the guard can hand it over to another program.
-    pub fn is_unsettled(&self) -> bool {
+    pub fn is_launching(&self) -> bool {
         matches!(
             self.state,
-            State::Preparing { .. } | State::Registered { .. } | State::Ending { .. }
+            ChildState::Preparing { .. } | ChildState::Registered { .. } | ChildState::Ending { .. }
         )
     }
 
     pub fn is_exited(&self) -> bool {
-        matches!(self.state, State::Exited)
+        matches!(self.state, ChildState::Exited)
     }
 
     /// Whether the deadline applies to the child: it is leased and has not exited.
@@ -112,7 +117,7 @@ impl Child {
 
     /// Whether the child must be stopped if this guard dies, but the kernel would not do it.
     pub fn needs_sentinel(&self) -> bool {
-        self.is_leased() && (self.record.lease_order > 0 || matches!(self.state, State::Adopted { .. }))
+        self.is_leased() && (self.record.lease_order > 0 || matches!(self.state, ChildState::Adopted { .. }))
     }
 
     pub fn is_frozen(&self) -> bool {
@@ -121,7 +126,9 @@ impl Child {
 
     /// Whether it is leased and executes its program without being frozen.
     pub fn is_freezable(&self) -> bool {
-        self.is_leased() && !self.is_frozen() && matches!(self.state, State::Running { .. } | State::Adopted { .. })
+        self.is_leased()
+            && !self.is_frozen()
+            && matches!(self.state, ChildState::Running { .. } | ChildState::Adopted { .. })
     }
 
     /// Records that the guard froze or thawed the child. Has no effect on a child without a lease.
@@ -137,7 +144,7 @@ impl Child {
     }
 
     /// Sends SIGCONT. To a leased child only while the deadline is in the future, checked right before the call.
-    pub fn go_on(&self) -> Result<(), Errno> {
+    pub fn resume(&self) -> Result<(), Errno> {
         self.signal(Signal::CONT)
     }
 
@@ -161,17 +168,17 @@ impl Child {
                 kill_ordered: self.kill_ordered,
             },
         };
-        if matches!(self.state, State::Adopted { .. }) {
+        if matches!(self.state, ChildState::Adopted { .. }) {
             return Some(unknown);
         }
         match reap(self.pidfd()?.as_fd()) {
-            Reaped::NotYet => None,
-            Reaped::Lost => Some(unknown),
-            Reaped::Status(status) => Some(self.reason_of(&status)),
+            ReapOutcome::NotYet => None,
+            ReapOutcome::Lost => Some(unknown),
+            ReapOutcome::Status(status) => Some(self.exit_reason(&status)),
         }
     }
 
-    fn reason_of(&self, status: &WaitIdStatus) -> ExitReason {
+    fn exit_reason(&self, status: &WaitIdStatus) -> ExitReason {
         if let Some(code) = status.exit_status() {
             return ExitReason::Exited { code };
         }
@@ -194,7 +201,7 @@ impl Child {
     }
 }
 
-impl Exit {
+impl ChildExit {
     pub fn now(reason: ExitReason) -> Self {
         let since_1970 = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
@@ -206,7 +213,7 @@ impl Exit {
     }
 }
 
-pub enum Reaped {
+pub enum ReapOutcome {
     NotYet,
     Status(WaitIdStatus),
     /// The kernel has no exit status for us.
@@ -214,10 +221,10 @@ pub enum Reaped {
 }
 
 /// Takes the exit status of a child of this process, if it ended.
-pub fn reap(pidfd: BorrowedFd<'_>) -> Reaped {
+pub fn reap(pidfd: BorrowedFd<'_>) -> ReapOutcome {
     match waitid(WaitId::PidFd(pidfd), WaitIdOptions::EXITED | WaitIdOptions::NOHANG) {
-        Ok(None) | Err(Errno::INTR) => Reaped::NotYet,
-        Ok(Some(status)) => Reaped::Status(status),
-        Err(_) => Reaped::Lost,
+        Ok(None) | Err(Errno::INTR) => ReapOutcome::NotYet,
+        Ok(Some(status)) => ReapOutcome::Status(status),
+        Err(_) => ReapOutcome::Lost,
     }
 }

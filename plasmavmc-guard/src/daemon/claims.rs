@@ -15,7 +15,7 @@
 //! the reader later. Nothing else about a reader has a meaning: neither its exit status nor missing output.
 //!
 //! Must never happen: the guard waits for a reader; it kills a child that executes, or kills one for any reason but a
-//! claim above the child's own incarnation; more than [`MOST_READERS`] readers hang.
+//! claim above the child's own incarnation; more than [`MAX_READERS`] readers hang.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,50 +28,50 @@ use rustix::pipe::PipeFlags;
 use rustix::process::{Signal, pidfd_send_signal};
 
 use super::Guard;
-use super::child::{Reaped, reap};
+use super::child::{ReapOutcome, reap};
 use super::freezing::now_ms;
 use crate::claims::{COMMAND, parse};
-use crate::journal::say;
-use crate::process::{self, ITSELF};
-use crate::wire::Key;
+use crate::journal::log;
+use crate::process::{self, SELF_EXE};
+use crate::wire::ChildKey;
 
-const MOST_READERS: usize = 16;
-const BETWEEN_READERS_MS: u64 = 500;
-const PATIENCE_MS: u64 = 5000;
+const MAX_READERS: usize = 16;
+const READER_INTERVAL_MS: u64 = 500;
+const READER_TIMEOUT_MS: u64 = 5000;
 /// Enough for the numbers of all directories that a child may have, with a large reserve.
-const MOST_OUTPUT_BYTES: usize = 4096;
+const MAX_OUTPUT_BYTES: usize = 4096;
 
 /// The running readers, at most one for each VM, and when each VM had its last one.
 #[derive(Debug, Default)]
-pub struct Readers {
-    running: BTreeMap<VmId, Reader>,
-    begun: BTreeMap<VmId, Begun>,
+pub struct ClaimReaders {
+    running: BTreeMap<VmId, ClaimReader>,
+    starts: BTreeMap<VmId, ReaderStarts>,
 }
 
 /// How often readers were started for a frozen child. Each one begins with another directory, since one may hang.
 #[derive(Debug, Clone, Copy)]
-struct Begun {
+struct ReaderStarts {
     at_ms: u64,
     times: usize,
 }
 
 #[derive(Debug)]
-pub struct Reader {
+pub struct ClaimReader {
     pidfd: OwnedFd,
     /// The reader's output and the child that it is about; absent when the output no longer matters.
-    output: Option<Output>,
+    output: Option<ReaderOutput>,
     /// Absent after SIGKILL was sent.
     kill_at_ms: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Output {
-    key: Key,
+struct ReaderOutput {
+    key: ChildKey,
     pipe: OwnedFd,
-    said: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Reader {
+impl ClaimReader {
     pub fn pidfd(&self) -> BorrowedFd<'_> {
         self.pidfd.as_fd()
     }
@@ -89,14 +89,14 @@ impl Reader {
     }
 }
 
-impl Readers {
-    pub fn iter(&self) -> impl Iterator<Item = (VmId, &Reader)> {
+impl ClaimReaders {
+    pub fn iter(&self) -> impl Iterator<Item = (VmId, &ClaimReader)> {
         self.running.iter().map(|(vm, reader)| (*vm, reader))
     }
 
     /// Takes over a reader of the previous program. Its output is lost, but it still counts as a reader that may hang.
-    pub fn take_over(&mut self, vm: VmId, pidfd: OwnedFd) {
-        let mut reader = Reader {
+    pub fn adopt(&mut self, vm: VmId, pidfd: OwnedFd) {
+        let mut reader = ClaimReader {
             pidfd,
             output: None,
             kill_at_ms: None,
@@ -110,20 +110,24 @@ impl Readers {
         if self.running.contains_key(&vm) {
             return None;
         }
-        Some(self.begun.get(&vm).map_or(0, |begun| begun.at_ms + BETWEEN_READERS_MS))
+        Some(
+            self.starts
+                .get(&vm)
+                .map_or(0, |starts| starts.at_ms + READER_INTERVAL_MS),
+        )
     }
 }
 
 impl Guard {
     /// How many milliseconds the loop may sleep before a reader has to be started or killed.
-    pub(super) fn until_claims_are_due(&self, now_ms: u64) -> Option<u64> {
+    pub(super) fn reader_wakeup_ms(&self, now_ms: u64) -> Option<u64> {
         let kills = self.readers.running.values().filter_map(|reader| reader.kill_at_ms);
         let next_ms = kills.chain(self.next_reader().map(|(_, due_ms)| due_ms)).min()?;
         Some(next_ms.saturating_sub(now_ms))
     }
 
     /// Kills slow readers and starts at most one new reader, so that the loop checks the deadline between two starts.
-    pub(super) fn tend_readers(&mut self) {
+    pub(super) fn manage_readers(&mut self) {
         let now_ms = now_ms();
         for reader in self.readers.running.values_mut() {
             if reader.kill_at_ms.is_some_and(|kill_at_ms| kill_at_ms <= now_ms) {
@@ -132,17 +136,17 @@ impl Guard {
         }
         let children = &self.children;
         let is_frozen = |vm: &VmId| children.get(vm).is_some_and(|child| child.is_frozen());
-        self.readers.begun.retain(|vm, _| is_frozen(vm));
+        self.readers.starts.retain(|vm, _| is_frozen(vm));
         if let Some((vm, due_ms)) = self.next_reader()
             && due_ms <= now_ms
         {
-            self.begin_reader(vm, now_ms);
+            self.start_reader(vm, now_ms);
         }
     }
 
     /// The frozen child that has waited longest for a reader, if another reader may run.
     fn next_reader(&self) -> Option<(VmId, u64)> {
-        if self.readers.running.len() >= MOST_READERS {
+        if self.readers.running.len() >= MAX_READERS {
             return None;
         }
         let waiting = self.children.iter().filter(|(_, child)| {
@@ -153,69 +157,69 @@ impl Guard {
         due.min_by_key(|(_, due_ms)| *due_ms)
     }
 
-    fn begin_reader(&mut self, vm: VmId, now_ms: u64) {
+    fn start_reader(&mut self, vm: VmId, now_ms: u64) {
         let Some(child) = self.children.get(&vm) else { return };
         let Some(lease) = &child.record.lease else { return };
-        let times = self.readers.begun.get(&vm).map_or(0, |begun| begun.times);
+        let times = self.readers.starts.get(&vm).map_or(0, |starts| starts.times);
         let mut directories = lease.claims.clone();
         directories.rotate_left(times % lease.claims.len().max(1));
         match start(&directories) {
             Ok((pidfd, pipe)) => {
-                let (key, said) = (child.record.key, Vec::new());
-                let reader = Reader {
+                let (key, buffer) = (child.record.key, Vec::new());
+                let reader = ClaimReader {
                     pidfd,
-                    output: Some(Output { key, pipe, said }),
-                    kill_at_ms: Some(now_ms + PATIENCE_MS),
+                    output: Some(ReaderOutput { key, pipe, buffer }),
+                    kill_at_ms: Some(now_ms + READER_TIMEOUT_MS),
                 };
                 self.readers.running.insert(vm, reader);
             }
             // Logged once for each child. Otherwise a host that has run out of processes would fill the log.
-            Err(error) if times == 0 => say(&format!("failed to read the claims of VM {vm}: {error}")),
+            Err(error) if times == 0 => log(&format!("failed to read the claims of VM {vm}: {error}")),
             Err(_) => {}
         }
         let (at_ms, times) = (now_ms, times.wrapping_add(1));
-        self.readers.begun.insert(vm, Begun { at_ms, times });
+        self.readers.starts.insert(vm, ReaderStarts { at_ms, times });
     }
 
     /// Called when a reader wrote something or closed its output.
-    pub(super) fn hear_reader(&mut self, vm: VmId) {
+    pub(super) fn handle_reader_output(&mut self, vm: VmId) {
         let Some(reader) = self.readers.running.get_mut(&vm) else {
             return;
         };
         let Some(output) = &mut reader.output else { return };
         let key = output.key;
-        let mut bytes = [0; MOST_OUTPUT_BYTES];
-        let is_over = match rustix::io::read(&output.pipe, &mut bytes) {
+        let mut bytes = [0; MAX_OUTPUT_BYTES];
+        let is_finished = match rustix::io::read(&output.pipe, &mut bytes) {
             Err(Errno::AGAIN | Errno::INTR) => false,
             Err(_) | Ok(0) => true,
             Ok(count) => {
-                output.said.extend_from_slice(&bytes[..count]);
-                output.said.len() > MOST_OUTPUT_BYTES
+                output.buffer.extend_from_slice(&bytes[..count]);
+                output.buffer.len() > MAX_OUTPUT_BYTES
             }
         };
-        let highest = highest_line(&output.said);
-        if is_over {
+        let highest = highest_line(&output.buffer);
+        if is_finished {
             reader.output = None;
         }
         if let Some(highest) = highest {
-            self.weigh_claim(key, Incarnation::from_raw(highest));
+            self.evaluate_claim(key, Incarnation::from_raw(highest));
         }
     }
 
     /// Called when a reader ended. Reads the rest of its output first.
-    pub(super) fn bury_reader(&mut self, vm: VmId) {
-        self.hear_reader(vm);
+    pub(super) fn reap_reader(&mut self, vm: VmId) {
+        self.handle_reader_output(vm);
         let Some(reader) = self.readers.running.get(&vm) else {
             return;
         };
         match reap(reader.pidfd()) {
-            Reaped::NotYet => {}
-            Reaped::Status(_) | Reaped::Lost => drop(self.readers.running.remove(&vm)),
+            ReapOutcome::NotYet => {}
+            ReapOutcome::Status(_) | ReapOutcome::Lost => drop(self.readers.running.remove(&vm)),
         }
     }
 
     /// Evaluates a claim. If it is higher than the child's own incarnation, it proves that the child is superseded.
-    fn weigh_claim(&mut self, key: Key, claimed: Incarnation) {
+    fn evaluate_claim(&mut self, key: ChildKey, claimed: Incarnation) {
         let Some(child) = self.children.get_mut(&key.vm) else {
             return;
         };
@@ -229,14 +233,14 @@ impl Guard {
         match child.kill() {
             Ok(()) => {
                 child.superseded = true;
-                say(&format!(
+                log(&format!(
                     "killing VM {} (pid {}): frozen at incarnation {own}, superseded by a claim \
                      for incarnation {claimed}",
                     key.vm, child.record.pid
                 ));
             }
             // The next reader will lead to another attempt.
-            Err(errno) => say(&format!("failed to kill VM {}: {errno}", key.vm)),
+            Err(errno) => log(&format!("failed to kill VM {}: {errno}", key.vm)),
         }
     }
 }
@@ -249,13 +253,13 @@ fn start(directories: &[String]) -> io::Result<(OwnedFd, OwnedFd)> {
         .into_iter()
         .chain(directories.iter().map(String::as_str))
         .collect();
-    let reader = process::start(Path::new(ITSELF), &arguments, None, Some(output.as_fd()))?;
+    let reader = process::start(Path::new(SELF_EXE), &arguments, None, Some(output.as_fd()))?;
     Ok((reader.pidfd, pipe))
 }
 
 /// Only complete lines count. An incomplete one may be cut in the middle of a number.
-fn highest_line(said: &[u8]) -> Option<u64> {
-    let text = str::from_utf8(said).ok()?;
+fn highest_line(buffer: &[u8]) -> Option<u64> {
+    let text = str::from_utf8(buffer).ok()?;
     let (complete, _) = text.rsplit_once('\n')?;
     complete.lines().filter_map(parse).max()
 }
@@ -266,7 +270,7 @@ mod tests {
 
     #[test]
     fn only_complete_lines_count() {
-        for (said, expected) in [
+        for (buffer, expected) in [
             ("", None),
             ("12", None),
             ("12\n", Some(12)),
@@ -275,7 +279,7 @@ mod tests {
             ("3\nx\n-5\n", Some(3)),
             ("\n\n", None),
         ] {
-            assert_eq!(highest_line(said.as_bytes()), expected, "{said:?}");
+            assert_eq!(highest_line(buffer.as_bytes()), expected, "{buffer:?}");
         }
         assert_eq!(highest_line(b"3\n\xff\n"), None);
     }

@@ -10,61 +10,61 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::io::Errno;
 use rustix::net::SocketFlags;
 
-use crate::journal::say;
-use crate::wire::socket::{self, Received};
-use crate::wire::{self, Answer, Event, Refusal, ToClient, ToGuard};
+use crate::journal::log;
+use crate::wire::socket::{self, ReceiveOutcome};
+use crate::wire::{self, GuardEvent, GuardRefusal, GuardResponse, ToClient, ToGuard};
 
-pub const MOST_CLIENTS: usize = 32;
+pub const MAX_CLIENTS: usize = 32;
 /// The most packets that wait for one client: more than if all children exit at once.
-const MOST_WAITING: usize = 1024;
+const MAX_QUEUED_PACKETS: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(u64);
 
 /// The client and the number of an order that waits for an answer. The client may be gone when the answer is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Asker {
+pub struct RequestOrigin {
     pub client: ClientId,
     pub number: u64,
 }
 
 #[derive(Debug)]
-pub struct Client {
+pub struct ConnectedClient {
     pub socket: OwnedFd,
     pub subscribed: bool,
-    waiting: VecDeque<Outgoing>,
+    send_queue: VecDeque<OutgoingPacket>,
 }
 
 #[derive(Debug)]
-struct Outgoing {
+struct OutgoingPacket {
     packet: Vec<u8>,
     descriptor: Option<OwnedFd>,
 }
 
 #[derive(Debug, Default)]
 pub struct Clients {
-    connected: BTreeMap<ClientId, Client>,
+    connected: BTreeMap<ClientId, ConnectedClient>,
     next: u64,
 }
 
 /// The result of reading from a client.
-pub enum Incoming {
+pub enum ClientInput {
     Nothing,
-    Order {
-        asker: Asker,
-        order: wire::Order,
+    Request {
+        requester: RequestOrigin,
+        order: wire::GuardRequest,
         descriptors: Vec<OwnedFd>,
     },
 }
 
-impl Client {
-    pub fn is_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+impl ConnectedClient {
+    pub fn has_queued_packets(&self) -> bool {
+        !self.send_queue.is_empty()
     }
 }
 
 impl Clients {
-    pub fn iter(&self) -> impl Iterator<Item = (ClientId, &Client)> {
+    pub fn iter(&self) -> impl Iterator<Item = (ClientId, &ConnectedClient)> {
         self.connected.iter().map(|(id, client)| (*id, client))
     }
 
@@ -75,13 +75,13 @@ impl Clients {
     pub fn insert(&mut self, socket: OwnedFd, subscribed: bool) -> ClientId {
         let id = ClientId(self.next);
         self.next += 1;
-        let waiting = VecDeque::new();
+        let send_queue = VecDeque::new();
         self.connected.insert(
             id,
-            Client {
+            ConnectedClient {
                 socket,
                 subscribed,
-                waiting,
+                send_queue,
             },
         );
         id
@@ -89,7 +89,7 @@ impl Clients {
 
     /// Accepts all waiting connections, and closes those of clients that the guard does not serve.
     pub fn accept(&mut self, listener: &OwnedFd) {
-        for _ in 0..MOST_CLIENTS {
+        for _ in 0..MAX_CLIENTS {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let Ok(socket) = rustix::net::accept_with(listener, flags) else {
                 return;
@@ -99,81 +99,81 @@ impl Clients {
                     self.insert(socket, false);
                 }
                 Err(refusal) => {
-                    say(&format!("rejected a client: {refusal}"));
-                    turn_away(&socket, refusal);
+                    log(&format!("rejected a client: {refusal}"));
+                    reject(&socket, refusal);
                 }
             }
         }
     }
 
-    fn admit(&self, socket: &OwnedFd) -> Result<(), Refusal> {
-        let peer = rustix::net::sockopt::socket_peercred(socket).map_err(|errno| Refusal::Failed {
+    fn admit(&self, socket: &OwnedFd) -> Result<(), GuardRefusal> {
+        let peer = rustix::net::sockopt::socket_peercred(socket).map_err(|errno| GuardRefusal::Failed {
             problem: format!("cannot read peer credentials: {errno}"),
         })?;
         let own = rustix::process::geteuid();
         if !peer.uid.is_root() && peer.uid != own {
-            return Err(Refusal::NotAllowed {
+            return Err(GuardRefusal::NotAllowed {
                 uid: peer.uid.as_raw(),
                 allowed: own.as_raw(),
             });
         }
-        if self.connected.len() >= MOST_CLIENTS {
-            return Err(Refusal::TooManyClients { limit: MOST_CLIENTS });
+        if self.connected.len() >= MAX_CLIENTS {
+            return Err(GuardRefusal::TooManyClients { limit: MAX_CLIENTS });
         }
         Ok(())
     }
 
     /// Reads the next packet of a client. If it is not a valid order, the connection is closed.
-    pub fn receive(&mut self, id: ClientId) -> Incoming {
+    pub fn receive(&mut self, id: ClientId) -> ClientInput {
         let Some(client) = self.connected.get(&id) else {
-            return Incoming::Nothing;
+            return ClientInput::Nothing;
         };
         let problem = match socket::receive(&client.socket) {
-            Err(Errno::AGAIN | Errno::INTR) => return Incoming::Nothing,
-            Err(_) | Ok(Received::Closed) => {
+            Err(Errno::AGAIN | Errno::INTR) => return ClientInput::Nothing,
+            Err(_) | Ok(ReceiveOutcome::Closed) => {
                 self.connected.remove(&id);
-                return Incoming::Nothing;
+                return ClientInput::Nothing;
             }
-            Ok(Received::Cut) => format!(
+            Ok(ReceiveOutcome::Truncated) => format!(
                 "longer than {} bytes or more than {} descriptors",
                 wire::MAX_PACKET_BYTES,
                 wire::MAX_DESCRIPTORS
             ),
-            Ok(Received::Packet { bytes, descriptors }) => match wire::decode::<ToGuard>(&bytes) {
+            Ok(ReceiveOutcome::Packet { bytes, descriptors }) => match wire::decode::<ToGuard>(&bytes) {
                 Ok(ToGuard { number, order }) => {
-                    let asker = Asker { client: id, number };
-                    return Incoming::Order {
-                        asker,
+                    let requester = RequestOrigin { client: id, number };
+                    return ClientInput::Request {
+                        requester,
                         order,
                         descriptors,
                     };
                 }
-                Err(error) => in_full(&error),
+                Err(error) => error_chain(&error),
             },
         };
-        say(&format!("disconnected a client after an invalid request: {problem}"));
-        turn_away(&client.socket, Refusal::Unreadable { problem });
+        log(&format!("disconnected a client after an invalid request: {problem}"));
+        reject(&client.socket, GuardRefusal::Unreadable { problem });
         self.connected.remove(&id);
-        Incoming::Nothing
+        ClientInput::Nothing
     }
 
-    pub fn answer(&mut self, asker: Asker, answer: Answer, descriptor: Option<OwnedFd>) {
-        let to = asker.number;
+    pub fn answer(&mut self, requester: RequestOrigin, answer: GuardResponse, descriptor: Option<OwnedFd>) {
+        let to = requester.number;
         let packet = wire::encode(&ToClient::Answer { to, answer }).or_else(|error| {
-            let refusal = Refusal::Failed {
+            let refusal = GuardRefusal::Failed {
                 problem: error.to_string(),
             };
-            let answer = Answer::Refused(refusal);
+            let answer = GuardResponse::Refused(refusal);
             wire::encode(&ToClient::Answer { to, answer })
         });
         match packet {
-            Ok(packet) => self.send(asker.client, packet, descriptor),
+            Ok(packet) => self.send(requester.client, packet, descriptor),
             // Not even the refusal could be encoded. The client must not wait for it.
-            Err(_) => self.drop_client(asker.client, "failed to encode the response"),
+            Err(_) => self.drop_client(requester.client, "failed to encode the response"),
         }
     }
 
-    pub fn publish(&mut self, event: &Event) {
+    pub fn publish(&mut self, event: &GuardEvent) {
         let Ok(packet) = wire::encode(&ToClient::Event(event.clone())) else {
             return;
         };
@@ -195,10 +195,10 @@ impl Clients {
         let Some(client) = self.connected.get_mut(&id) else {
             return;
         };
-        while let Some(next) = client.waiting.front() {
+        while let Some(next) = client.send_queue.front() {
             match send_one(&client.socket, next) {
                 Ok(()) => {
-                    client.waiting.pop_front();
+                    client.send_queue.pop_front();
                 }
                 Err(Errno::AGAIN | Errno::INTR) => return,
                 Err(_) => {
@@ -213,35 +213,35 @@ impl Clients {
         let Some(client) = self.connected.get_mut(&id) else {
             return;
         };
-        if client.waiting.len() >= MOST_WAITING {
+        if client.send_queue.len() >= MAX_QUEUED_PACKETS {
             self.drop_client(id, "too many unread messages");
             return;
         }
-        client.waiting.push_back(Outgoing { packet, descriptor });
+        client.send_queue.push_back(OutgoingPacket { packet, descriptor });
         self.flush(id);
     }
 
     fn drop_client(&mut self, id: ClientId, reason: &str) {
-        say(&format!("disconnected a client: {reason}"));
+        log(&format!("disconnected a client: {reason}"));
         self.connected.remove(&id);
     }
 }
 
-fn send_one(socket: &OwnedFd, outgoing: &Outgoing) -> Result<(), Errno> {
+fn send_one(socket: &OwnedFd, outgoing: &OutgoingPacket) -> Result<(), Errno> {
     let descriptor: Vec<_> = outgoing.descriptor.iter().map(AsFd::as_fd).collect();
     socket::send(socket, &outgoing.packet, &descriptor)
 }
 
 /// Sends the reason before the connection closes, if the socket has room for it.
-fn turn_away(socket: &OwnedFd, refusal: Refusal) {
-    let answer = Answer::Refused(refusal);
+fn reject(socket: &OwnedFd, refusal: GuardRefusal) {
+    let answer = GuardResponse::Refused(refusal);
     if let Ok(packet) = wire::encode(&ToClient::Answer { to: 0, answer }) {
         let _ = socket::send(socket, &packet, &[]);
     }
 }
 
 /// Formats an error and its causes in one line.
-fn in_full(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -23,17 +23,17 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::Guard;
 use super::child::Child;
-use super::posting::no_sentinel;
+use super::sentinel_supervision::no_sentinel;
 use crate::deadman::{StaleEpoch, TICK_MS};
-use crate::journal::say;
-use crate::wire::{Event, Held, Key, Refusal};
+use crate::journal::log;
+use crate::wire::{ChildInfo, ChildKey, GuardEvent, GuardRefusal};
 use crate::{cgroup, records};
 
 /// A lease lasts seconds. If one ends later than this, its time was in another unit or from another clock, and it would
 /// practically never expire.
-const LONGEST_LEASE_MS: u64 = 60 * 60 * 1000;
+const MAX_LEASE_MS: u64 = 60 * 60 * 1000;
 
-impl From<StaleEpoch> for Refusal {
+impl From<StaleEpoch> for GuardRefusal {
     fn from(StaleEpoch { held }: StaleEpoch) -> Self {
         Self::StaleEpoch { held }
     }
@@ -49,9 +49,9 @@ pub(super) fn now_ms() -> u64 {
 impl Guard {
     /// Freezes leased children once the deadline has passed, and stops frozen ones again. It is cheap when there is
     /// nothing to do, because it is called before and after everything else.
-    pub(super) fn keep_deadline(&mut self) {
+    pub(super) fn enforce_deadline(&mut self) {
         let now_ms = now_ms();
-        if self.deadman.is_over(now_ms) {
+        if self.deadman.is_expired(now_ms) {
             self.freeze_all(now_ms);
         }
         if now_ms >= self.next_tick_ms {
@@ -60,7 +60,7 @@ impl Guard {
                 stop(child);
                 freeze_cgroup(child);
             }
-            self.post_sentinel(now_ms);
+            self.ensure_sentinel(now_ms);
         }
     }
 
@@ -72,12 +72,12 @@ impl Guard {
             frozen.push(*vm);
         }
         for child in frozen.iter().filter_map(|vm| self.children.get(vm)) {
-            record(child);
-            self.clients.publish(&Event::Frozen(child.held()));
+            persist_record(child);
+            self.clients.publish(&GuardEvent::Frozen(child.info()));
         }
         if !frozen.is_empty() {
             self.next_tick_ms = now_ms.saturating_add(TICK_MS);
-            say(&format!("lease expired: {} VMs frozen", frozen.len()));
+            log(&format!("lease expired: {} VMs frozen", frozen.len()));
         }
     }
 
@@ -86,7 +86,7 @@ impl Guard {
         let leased = self.children.values().any(Child::is_leased);
         let has_ticks = self.awaits_sentinel() || self.children.values().any(Child::is_frozen);
         // The deadline has passed since the last check, so the next check is due now and not at the next tick.
-        if self.deadman.is_over(now_ms) && self.children.values().any(Child::is_freezable) {
+        if self.deadman.is_expired(now_ms) && self.children.values().any(Child::is_freezable) {
             return Some(0);
         }
         let sleep_ms = self.deadman.next_tick_ms(now_ms, leased, has_ticks)?;
@@ -98,56 +98,56 @@ impl Guard {
         Some(sleep_ms.min(tick_ms))
     }
 
-    pub(super) fn extend_lease(&mut self, epoch: Epoch, until_ms: u64) -> Result<(), Refusal> {
+    pub(super) fn extend_lease(&mut self, epoch: Epoch, until_ms: u64) -> Result<(), GuardRefusal> {
         let ahead_ms = until_ms.saturating_sub(now_ms());
-        if ahead_ms > LONGEST_LEASE_MS {
+        if ahead_ms > MAX_LEASE_MS {
             let problem = format!(
-                "a lease of {ahead_ms} ms exceeds the maximum of {LONGEST_LEASE_MS} ms: check \
+                "a lease of {ahead_ms} ms exceeds the maximum of {MAX_LEASE_MS} ms: check \
                      the clock source"
             );
             let problems = vec![problem];
-            return Err(Refusal::Invalid { problems });
+            return Err(GuardRefusal::Invalid { problems });
         }
         Ok(self.deadman.extend(epoch, until_ms)?)
     }
 
     /// Refuses actions that are only allowed while the deadline is in the future.
-    pub(super) fn require_lease(&self) -> Result<(), Refusal> {
+    pub(super) fn require_lease(&self) -> Result<(), GuardRefusal> {
         let now_ms = now_ms();
         if self.deadman.may_thaw(now_ms) {
             return Ok(());
         }
         if self.deadman.epoch().is_none() {
-            return Err(Refusal::NoLease);
+            return Err(GuardRefusal::NoLease);
         }
         let over_for_ms = now_ms.saturating_sub(self.deadman.until_ms());
-        Err(Refusal::LeaseOver { over_for_ms })
+        Err(GuardRefusal::LeaseOver { over_for_ms })
     }
 
-    pub(super) fn thaw(&mut self, key: Key, epoch: Epoch) -> Result<Held, Refusal> {
+    pub(super) fn thaw(&mut self, key: ChildKey, epoch: Epoch) -> Result<ChildInfo, GuardRefusal> {
         let child = self.child(key)?;
         if child.is_frozen() {
             self.require_lease()?;
             if let Some(held) = self.deadman.epoch().filter(|held| *held != epoch) {
-                return Err(Refusal::StaleEpoch { held });
+                return Err(GuardRefusal::StaleEpoch { held });
             }
             if child.needs_sentinel() && !self.has_sentinel() {
                 return Err(no_sentinel());
             }
-            self.let_go(child)?;
+            self.resume_child(child)?;
         }
         let Some(child) = self.children.get_mut(&key.vm) else {
-            return Err(Refusal::Unknown { key, instead: None });
+            return Err(GuardRefusal::Unknown { key, instead: None });
         };
         if child.is_frozen() {
             child.set_frozen(false);
-            record(child);
+            persist_record(child);
         }
-        Ok(child.held())
+        Ok(child.info())
     }
 
-    fn let_go(&self, child: &Child) -> Result<(), Refusal> {
-        let failed = |what: &str, error: &dyn std::fmt::Display| Refusal::Failed {
+    fn resume_child(&self, child: &Child) -> Result<(), GuardRefusal> {
+        let failed = |what: &str, error: &dyn std::fmt::Display| GuardRefusal::Failed {
             problem: format!("{what} of pid {}: {error}", child.record.pid),
         };
         // The child is also stopped by SIGSTOP, so thawing its cgroup lets nothing run yet.
@@ -158,7 +158,7 @@ impl Guard {
         let outcome = opened
             // Thawing the cgroup may have taken a while, so the deadline is checked again right before the signal.
             .and_then(|_| self.require_lease())
-            .and_then(|()| child.go_on().map_err(|errno| failed("SIGCONT", &errno)));
+            .and_then(|()| child.resume().map_err(|errno| failed("SIGCONT", &errno)));
         if outcome.is_err() {
             freeze_cgroup(child);
         }
@@ -170,7 +170,7 @@ impl Guard {
 pub(super) fn stop(child: &Child) {
     if let Err(errno) = child.stop() {
         let vm = child.record.key.vm;
-        say(&format!("failed to freeze VM {vm} (pid {}): {errno}", child.record.pid));
+        log(&format!("failed to freeze VM {vm} (pid {}): {errno}", child.record.pid));
     }
 }
 
@@ -179,14 +179,14 @@ pub(super) fn freeze_cgroup(child: &Child) {
     if let Some(mark) = &child.record.cgroup
         && let Err(error) = cgroup::set_frozen(mark, true)
     {
-        say(&format!("failed to freeze cgroup {}: {error}", mark.directory));
+        log(&format!("failed to freeze cgroup {}: {error}", mark.directory));
     }
 }
 
 /// The next guard treats the child as frozen in any case. The record is for people and programs that read it.
-pub(super) fn record(child: &Child) {
+pub(super) fn persist_record(child: &Child) {
     if let Err(error) = records::write(&child.record) {
         let vm = child.record.key.vm;
-        say(&format!("failed to record the freeze state of VM {vm}: {error}"));
+        log(&format!("failed to record the freeze state of VM {vm}: {error}"));
     }
 }

@@ -17,34 +17,34 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::alarm::Alarm;
-use super::child::{Child, State};
-use super::claims::Readers;
-use super::clients::{Asker, Clients};
+use super::child::{Child, ChildState};
+use super::claims::ClaimReaders;
+use super::clients::{Clients, RequestOrigin};
 use super::signals::Signals;
-use super::upgrade::{HANDOVER_VERSION, Upgrade};
-use super::{Guard, GuardError, Options, cannot};
+use super::upgrade::{HANDOVER_VERSION, UpgradeState};
+use super::{Guard, GuardError, GuardOptions, io_error};
 use crate::deadman::Deadman;
 use crate::launch::OriginalLimits;
-use crate::records::Record;
+use crate::priority;
+use crate::records::ChildRecord;
 use crate::sentinel::Sentinel;
-use crate::standing;
-use crate::wire::Stale;
-use crate::wire::socket::{self, Received};
+use crate::wire::StaleRecord;
+use crate::wire::socket::{self, ReceiveOutcome};
 
 /// The kernel accepts at most 253 in one packet.
-const DESCRIPTORS_A_PACKET: usize = 200;
+const DESCRIPTORS_PER_PACKET: usize = 200;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Handover {
     v: u32,
-    options: Options,
+    options: GuardOptions,
     program: PathBuf,
     limits: OriginalLimits,
     boot_id: String,
     upgrades: u32,
-    stale: Vec<Stale>,
-    children: Vec<HandedChild>,
-    clients: Vec<HandedClient>,
+    stale: Vec<StaleRecord>,
+    children: Vec<HandoverChild>,
+    clients: Vec<HandoverClient>,
     #[serde(default)]
     deadman: Deadman,
     /// The VMs for which a claims reader is running.
@@ -55,9 +55,9 @@ struct Handover {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct HandedChild {
-    record: Record,
-    state: HandedState,
+struct HandoverChild {
+    record: ChildRecord,
+    state: HandoverState,
     kill_ordered: bool,
     #[serde(default)]
     superseded: bool,
@@ -65,27 +65,27 @@ struct HandedChild {
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum HandedState {
+enum HandoverState {
     Running,
     Adopted,
     Exited,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct HandedClient {
+struct HandoverClient {
     subscribed: bool,
     /// The number of the client's upgrade order, which the new program answers.
     asked: Option<u64>,
 }
 
 /// Returns the socket that contains the whole handover.
-pub fn pack(guard: &Guard, program: &Path, asker: Option<Asker>) -> io::Result<OwnedFd> {
+pub fn pack(guard: &Guard, program: &Path, requester: Option<RequestOrigin>) -> io::Result<OwnedFd> {
     let mut pidfds = Vec::new();
     let mut children = Vec::new();
     for child in guard.children.values() {
-        let (state, pidfd) = hand(child)?;
+        let (state, pidfd) = handover_state(child)?;
         pidfds.extend(pidfd);
-        children.push(HandedChild {
+        children.push(HandoverChild {
             record: child.record.clone(),
             state,
             kill_ordered: child.kill_ordered,
@@ -96,11 +96,13 @@ pub fn pack(guard: &Guard, program: &Path, asker: Option<Asker>) -> io::Result<O
     let kept: Vec<_> = guard
         .clients
         .iter()
-        .filter(|(_, client)| !client.is_waiting())
+        .filter(|(_, client)| !client.has_queued_packets())
         .collect();
-    let clients = kept.iter().map(|(id, client)| HandedClient {
+    let clients = kept.iter().map(|(id, client)| HandoverClient {
         subscribed: client.subscribed,
-        asked: asker.filter(|asker| asker.client == *id).map(|asker| asker.number),
+        asked: requester
+            .filter(|requester| requester.client == *id)
+            .map(|requester| requester.number),
     });
     let handover = Handover {
         v: HANDOVER_VERSION,
@@ -116,28 +118,28 @@ pub fn pack(guard: &Guard, program: &Path, asker: Option<Asker>) -> io::Result<O
         readers: guard.readers.iter().map(|(vm, _)| vm).collect(),
         sentinel: guard.sentinel.is_some(),
     };
-    let description = describe(&handover)?;
+    let description = write_to_memfd(&handover)?;
     let mut descriptors = vec![description.as_fd(), guard.lock.as_fd(), guard.listener.as_fd()];
     descriptors.extend(pidfds);
     descriptors.extend(kept.iter().map(|(_, client)| client.socket.as_fd()));
     descriptors.extend(guard.readers.iter().map(|(_, reader)| reader.pidfd()));
     let sentinel = guard.sentinel.iter();
     descriptors.extend(sentinel.flat_map(|sentinel| [sentinel.socket.as_fd(), sentinel.pidfd.as_fd()]));
-    enclose(&descriptors)
+    send_descriptors(&descriptors)
 }
 
-fn hand(child: &Child) -> io::Result<(HandedState, Option<BorrowedFd<'_>>)> {
+fn handover_state(child: &Child) -> io::Result<(HandoverState, Option<BorrowedFd<'_>>)> {
     match &child.state {
-        State::Running { pidfd } => Ok((HandedState::Running, Some(pidfd.as_fd()))),
-        State::Adopted { pidfd } => Ok((HandedState::Adopted, Some(pidfd.as_fd()))),
-        State::Exited => Ok((HandedState::Exited, None)),
-        State::Preparing { .. } | State::Registered { .. } | State::Ending { .. } => {
+        ChildState::Running { pidfd } => Ok((HandoverState::Running, Some(pidfd.as_fd()))),
+        ChildState::Adopted { pidfd } => Ok((HandoverState::Adopted, Some(pidfd.as_fd()))),
+        ChildState::Exited => Ok((HandoverState::Exited, None)),
+        ChildState::Preparing { .. } | ChildState::Registered { .. } | ChildState::Ending { .. } => {
             Err(io::Error::other("a launch is in progress"))
         }
     }
 }
 
-fn describe(handover: &Handover) -> io::Result<File> {
+fn write_to_memfd(handover: &Handover) -> io::Result<File> {
     let mut file = File::from(memfd_create("handover", MemfdFlags::CLOEXEC)?);
     file.write_all(&serde_json::to_vec(handover)?)?;
     io::Seek::rewind(&mut file)?;
@@ -145,23 +147,23 @@ fn describe(handover: &Handover) -> io::Result<File> {
 }
 
 /// Sends the number of descriptors and copies of all of them into a socket, and returns the end to read from.
-fn enclose(descriptors: &[BorrowedFd<'_>]) -> io::Result<OwnedFd> {
+fn send_descriptors(descriptors: &[BorrowedFd<'_>]) -> io::Result<OwnedFd> {
     let (ours, theirs) = socket::pair()?;
     socket::send(
         &ours,
         &u64::try_from(descriptors.len()).unwrap_or(u64::MAX).to_le_bytes(),
         &[],
     )?;
-    for chunk in descriptors.chunks(DESCRIPTORS_A_PACKET) {
+    for chunk in descriptors.chunks(DESCRIPTORS_PER_PACKET) {
         socket::send(&ours, b"descriptors", chunk)?;
     }
     Ok(theirs)
 }
 
-fn disclose(socket: impl AsFd) -> Result<Vec<OwnedFd>, String> {
-    let next = || match socket::receive_waiting(&socket, DESCRIPTORS_A_PACKET) {
-        Ok(Received::Packet { bytes, descriptors }) => Ok((bytes, descriptors)),
-        Ok(Received::Cut | Received::Closed) => Err("unexpected end of data".to_owned()),
+fn receive_descriptors(socket: impl AsFd) -> Result<Vec<OwnedFd>, String> {
+    let next = || match socket::receive_blocking(&socket, DESCRIPTORS_PER_PACKET) {
+        Ok(ReceiveOutcome::Packet { bytes, descriptors }) => Ok((bytes, descriptors)),
+        Ok(ReceiveOutcome::Truncated | ReceiveOutcome::Closed) => Err("unexpected end of data".to_owned()),
         Err(errno) => Err(format!("standard input: {errno}")),
     };
     let (bytes, _) = next()?;
@@ -179,9 +181,9 @@ fn disclose(socket: impl AsFd) -> Result<Vec<OwnedFd>, String> {
 }
 
 /// Restores the guard, and returns the client that waits for the answer to its upgrade order.
-pub fn unpack() -> Result<(Guard, Option<Asker>), GuardError> {
+pub fn unpack() -> Result<(Guard, Option<RequestOrigin>), GuardError> {
     let problem = |problem: String| GuardError::Handover { problem };
-    let mut descriptors = disclose(io::stdin()).map_err(problem)?.into_iter();
+    let mut descriptors = receive_descriptors(io::stdin()).map_err(problem)?.into_iter();
     let mut next = || {
         descriptors
             .next()
@@ -190,23 +192,23 @@ pub fn unpack() -> Result<(Guard, Option<Asker>), GuardError> {
     let mut description = Vec::new();
     let mut file = File::from(next()?);
     file.read_to_end(&mut description)
-        .map_err(cannot("read the handover"))?;
+        .map_err(io_error("read the handover"))?;
     let handover: Handover = serde_json::from_slice(&description).map_err(|error| problem(error.to_string()))?;
     let (lock, listener) = (next()?, next()?);
     let children = handover
         .children
         .into_iter()
-        .map(|handed| Ok((handed.record.key.vm, receive(handed, &mut next)?)))
+        .map(|handed| Ok((handed.record.key.vm, restore_child(handed, &mut next)?)))
         .collect::<Result<_, GuardError>>()?;
     let mut clients = Clients::default();
-    let mut asker = None;
+    let mut requester = None;
     for handed in handover.clients {
         let client = clients.insert(next()?, handed.subscribed);
-        asker = asker.or(handed.asked.map(|number| Asker { client, number }));
+        requester = requester.or(handed.asked.map(|number| RequestOrigin { client, number }));
     }
-    let mut readers = Readers::default();
+    let mut readers = ClaimReaders::default();
     for vm in handover.readers {
-        readers.take_over(vm, next()?);
+        readers.adopt(vm, next()?);
     }
     let sentinel = match handover.sentinel {
         true => Some(Sentinel {
@@ -223,30 +225,33 @@ pub fn unpack() -> Result<(Guard, Option<Asker>), GuardError> {
         boot_id: handover.boot_id,
         upgrades: handover.upgrades.saturating_add(1),
         last_upgrade_problem: None,
-        standing: standing::take(),
+        priority: priority::elevate(),
         stale: handover.stale,
         lock,
         listener,
-        signals: Signals::receive().map_err(cannot("receive signals"))?,
-        alarm: Alarm::new().map_err(cannot("create a timer"))?,
+        signals: Signals::register().map_err(io_error("receive signals"))?,
+        alarm: Alarm::new().map_err(io_error("create a timer"))?,
         clients,
         children,
         deadman: handover.deadman,
         next_tick_ms: 0,
         readers,
         sentinel,
-        put_off: Vec::new(),
-        upgrade: Upgrade::Idle,
-        ending: false,
+        deferred: Vec::new(),
+        upgrade: UpgradeState::Idle,
+        shutting_down: false,
     };
-    Ok((guard, asker))
+    Ok((guard, requester))
 }
 
-fn receive(handed: HandedChild, next: &mut impl FnMut() -> Result<OwnedFd, GuardError>) -> Result<Child, GuardError> {
+fn restore_child(
+    handed: HandoverChild,
+    next: &mut impl FnMut() -> Result<OwnedFd, GuardError>,
+) -> Result<Child, GuardError> {
     let state = match handed.state {
-        HandedState::Running => State::Running { pidfd: next()? },
-        HandedState::Adopted => State::Adopted { pidfd: next()? },
-        HandedState::Exited => State::Exited,
+        HandoverState::Running => ChildState::Running { pidfd: next()? },
+        HandoverState::Adopted => ChildState::Adopted { pidfd: next()? },
+        HandoverState::Exited => ChildState::Exited,
     };
     Ok(Child {
         record: handed.record,

@@ -8,19 +8,24 @@
 //! dies; an order releases a child although a later order was already carried out.
 
 use super::Guard;
-use super::child::{Child, State};
-use super::posting::no_sentinel;
-use crate::journal::say;
-use crate::records::{self, KeptLease};
-use crate::wire::{Held, Key, Lease, Refusal};
+use super::child::{Child, ChildState};
+use super::sentinel_supervision::no_sentinel;
+use crate::journal::log;
+use crate::records::{self, LeaseRecord};
+use crate::wire::{ChildInfo, ChildKey, GuardRefusal, Lease};
 
 impl Guard {
-    pub(super) fn set_lease(&mut self, key: Key, lease: Option<Lease>, number: u64) -> Result<Held, Refusal> {
+    pub(super) fn set_lease(
+        &mut self,
+        key: ChildKey,
+        lease: Option<Lease>,
+        number: u64,
+    ) -> Result<ChildInfo, GuardRefusal> {
         let child = self.child(key)?;
         if number == child.record.lease_order {
-            return Ok(child.held());
+            return Ok(child.info());
         }
-        let runs = matches!(child.state, State::Running { .. } | State::Adopted { .. });
+        let runs = matches!(child.state, ChildState::Running { .. } | ChildState::Adopted { .. });
         let obstacle = match child.record.lease_order {
             _ if !runs => Some("the VM is not running".to_owned()),
             _ if child.is_frozen() => Some("the VM is frozen: thaw it first".to_owned()),
@@ -29,49 +34,49 @@ impl Guard {
         };
         if let Some(obstacle) = obstacle {
             let problem = format!("cannot change the lease mode of VM {}: {obstacle}", key.vm);
-            return Err(Refusal::Failed { problem });
+            return Err(GuardRefusal::Failed { problem });
         }
         if let Some(lease) = &lease {
-            self.prepare_to_hold(key, lease)?;
+            self.prepare_lease(key, lease)?;
         }
-        self.change(key, |child| {
-            child.record.lease = lease.map(KeptLease::from);
+        self.update_child(key, |child| {
+            child.record.lease = lease.map(LeaseRecord::from);
             child.record.lease_order = number;
         })
     }
 
-    fn prepare_to_hold(&self, key: Key, lease: &Lease) -> Result<(), Refusal> {
+    fn prepare_lease(&self, key: ChildKey, lease: &Lease) -> Result<(), GuardRefusal> {
         let problems = lease.problems();
         if !problems.is_empty() {
-            return Err(Refusal::Invalid { problems });
+            return Err(GuardRefusal::Invalid { problems });
         }
         self.require_lease()?;
         // The kernel does not know that it must stop this child when the guard dies, so the sentinel has to.
         let sentinel = self.sentinel.as_ref().filter(|sentinel| sentinel.is_ready);
         let (sentinel, pidfd) = sentinel.zip(self.child(key)?.pidfd()).ok_or_else(no_sentinel)?;
-        sentinel.watch(pidfd).map_err(|error| Refusal::Failed {
+        sentinel.watch(pidfd).map_err(|error| GuardRefusal::Failed {
             problem: format!("cannot ensure that VM {} is frozen if the guard exits: {error}", key.vm),
         })
     }
 
     /// Changes a child and its record together, or neither.
-    fn change(&mut self, key: Key, change: impl FnOnce(&mut Child)) -> Result<Held, Refusal> {
+    fn update_child(&mut self, key: ChildKey, change: impl FnOnce(&mut Child)) -> Result<ChildInfo, GuardRefusal> {
         let Some(child) = self.children.get_mut(&key.vm) else {
-            return Err(Refusal::Unknown { key, instead: None });
+            return Err(GuardRefusal::Unknown { key, instead: None });
         };
         let before = child.record.clone();
         change(child);
         if let Err(error) = records::write(&child.record) {
             child.record = before;
             let problem = error.to_string();
-            return Err(Refusal::Records { problem });
+            return Err(GuardRefusal::Records { problem });
         }
         let is_leased = child.is_leased();
-        say(&format!(
+        log(&format!(
             "VM {} is now {}leased",
             key.vm,
             if is_leased { "" } else { "not " }
         ));
-        Ok(child.held())
+        Ok(child.info())
     }
 }

@@ -37,8 +37,8 @@ mod exits;
 mod freezing;
 mod handover;
 mod leasing;
-mod orders;
-mod posting;
+mod requests;
+mod sentinel_supervision;
 mod signals;
 mod spawning;
 mod upgrade;
@@ -55,31 +55,31 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::deadman::{Deadman, TICK_MS};
-use crate::journal::say;
+use crate::journal::log;
 use crate::launch::OriginalLimits;
+use crate::priority::{self, PriorityStatus};
 use crate::records;
 use crate::sentinel::Sentinel;
-use crate::standing::{self, Standing};
-use crate::wire::Stale;
+use crate::wire::StaleRecord;
 use crate::wire::socket::{self, SOCKET_NAME};
 use crate::{identity, sys};
 use alarm::Alarm;
 use child::Child;
-use claims::Readers;
-use clients::{ClientId, Clients, Incoming};
-use posting::PutOff;
+use claims::ClaimReaders;
+use clients::{ClientId, ClientInput, Clients};
+use sentinel_supervision::DeferredRequest;
 use signals::Signals;
-use upgrade::Upgrade;
+use upgrade::UpgradeState;
 
 pub use crate::records::DirectoryError;
 pub use upgrade::{CAN_RESUME, CHECK_COMMAND, RESUME_COMMAND, can_resume};
 
 /// The maximum number of children of one guard.
-pub const MOST_CHILDREN: usize = 512;
+pub const MAX_CHILDREN: usize = 512;
 
 /// The options that a guard was started with. They stay the same when it replaces its program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Options {
+pub struct GuardOptions {
     pub directory: PathBuf,
     /// Whether SIGTERM ends the guard while children run.
     pub leave_running: bool,
@@ -99,7 +99,7 @@ pub enum GuardError {
     Handover { problem: String },
 }
 
-fn cannot<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> GuardError {
+fn io_error<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> GuardError {
     move |source| GuardError::Io {
         action,
         source: source.into(),
@@ -107,15 +107,15 @@ fn cannot<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> GuardEr
 }
 
 pub struct Guard {
-    options: Options,
+    options: GuardOptions,
     /// The path of this program when it was started. An upgrade looks for a newer program there.
     program: PathBuf,
     limits: OriginalLimits,
     boot_id: String,
     upgrades: u32,
     last_upgrade_problem: Option<String>,
-    standing: Standing,
-    stale: Vec<Stale>,
+    priority: PriorityStatus,
+    stale: Vec<StaleRecord>,
     /// Never read, only held: it keeps other guards out of the directory.
     lock: OwnedFd,
     listener: OwnedFd,
@@ -126,21 +126,21 @@ pub struct Guard {
     deadman: Deadman,
     /// When frozen children are stopped again.
     next_tick_ms: u64,
-    readers: Readers,
+    readers: ClaimReaders,
     /// Runs while this guard holds leased children that the kernel would not stop if the guard died.
     sentinel: Option<Sentinel>,
     /// Orders that wait until the sentinel is ready.
-    put_off: Vec<PutOff>,
-    upgrade: Upgrade,
-    ending: bool,
+    deferred: Vec<DeferredRequest>,
+    upgrade: UpgradeState,
+    shutting_down: bool,
 }
 
 /// What a descriptor that became ready belongs to.
 #[derive(Debug, Clone, Copy)]
-enum Source {
+enum PollSource {
     Listener,
     Signals,
-    Candidate,
+    UpgradeCandidate,
     Client(ClientId),
     Launch(VmId),
     Process(VmId),
@@ -152,18 +152,18 @@ enum Source {
 
 impl Guard {
     /// Locks the directory, takes over the children of a guard that died, and listens.
-    pub fn start(options: Options) -> Result<Self, GuardError> {
-        let program = std::env::current_exe().map_err(cannot("find its own executable"))?;
+    pub fn start(options: GuardOptions) -> Result<Self, GuardError> {
+        let program = std::env::current_exe().map_err(io_error("find its own executable"))?;
         let limits = OriginalLimits::read();
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         // The guard must not end with the session that started it. This fails if the guard already has its own session.
         let _ = rustix::process::setsid();
-        let lock = records::enter(&options.directory)?;
-        let signals = Signals::receive().map_err(cannot("receive signals"))?;
-        sys::let_signals_through().map_err(cannot("receive signals"))?;
-        let boot_id = identity::boot_id().map_err(cannot("read the boot id"))?;
-        let adopted = adoption::adopt(&boot_id).map_err(cannot("read its records"))?;
-        let listener = socket::listen_here().map_err(cannot("listen"))?;
+        let lock = records::enter_and_lock(&options.directory)?;
+        let signals = Signals::register().map_err(io_error("receive signals"))?;
+        sys::unblock_signals().map_err(io_error("receive signals"))?;
+        let boot_id = identity::boot_id().map_err(io_error("read the boot id"))?;
+        let adopted = adoption::adopt(&boot_id).map_err(io_error("read its records"))?;
+        let listener = socket::listen_in_cwd().map_err(io_error("listen"))?;
         Ok(Self {
             options,
             program,
@@ -171,35 +171,35 @@ impl Guard {
             boot_id,
             upgrades: 0,
             last_upgrade_problem: None,
-            standing: standing::take(),
+            priority: priority::elevate(),
             stale: adopted.stale,
             lock,
             listener,
             signals,
-            alarm: Alarm::new().map_err(cannot("create a timer"))?,
+            alarm: Alarm::new().map_err(io_error("create a timer"))?,
             clients: Clients::default(),
             children: adopted.children,
             deadman: Deadman::default(),
             next_tick_ms: 0,
-            readers: Readers::default(),
+            readers: ClaimReaders::default(),
             sentinel: None,
-            put_off: Vec::new(),
-            upgrade: Upgrade::Idle,
-            ending: false,
+            deferred: Vec::new(),
+            upgrade: UpgradeState::Idle,
+            shutting_down: false,
         })
     }
 
     /// Runs the loop until the guard is ordered to stop. Children that still run then continue.
     pub fn run(&mut self) -> Result<(), GuardError> {
-        while !self.ending {
-            let ready = self.wait().map_err(cannot("wait for descriptors"))?;
-            self.keep_deadline();
+        while !self.shutting_down {
+            let ready = self.wait().map_err(io_error("wait for descriptors"))?;
+            self.enforce_deadline();
             for (source, flags) in ready {
                 self.serve(source, flags);
-                self.keep_deadline();
+                self.enforce_deadline();
             }
-            self.end_slow_launches(Instant::now());
-            self.tend_readers();
+            self.abort_slow_launches(Instant::now());
+            self.manage_readers();
             self.advance_upgrade(Instant::now());
         }
         // If this fails, the next guard replaces the socket anyway.
@@ -207,44 +207,44 @@ impl Guard {
         Ok(())
     }
 
-    fn wait(&self) -> Result<Vec<(Source, PollFlags)>, Errno> {
-        let mut watched: Vec<(Source, BorrowedFd<'_>, PollFlags)> = Vec::new();
+    fn wait(&self) -> Result<Vec<(PollSource, PollFlags)>, Errno> {
+        let mut watched: Vec<(PollSource, BorrowedFd<'_>, PollFlags)> = Vec::new();
         let mut watch = |source, descriptor, flags| watched.push((source, descriptor, flags));
-        watch(Source::Signals, self.signals.as_fd(), PollFlags::IN);
+        watch(PollSource::Signals, self.signals.as_fd(), PollFlags::IN);
         if let Some(candidate) = self.upgrade.candidate() {
-            watch(Source::Candidate, candidate, PollFlags::IN);
+            watch(PollSource::UpgradeCandidate, candidate, PollFlags::IN);
         }
         // While an upgrade is due, orders wait in their sockets for the new program.
         let serving = !self.upgrade.is_due();
         if serving {
-            watch(Source::Listener, self.listener.as_fd(), PollFlags::IN);
+            watch(PollSource::Listener, self.listener.as_fd(), PollFlags::IN);
         }
         for (id, client) in self.clients.iter() {
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::IN, serving);
-            flags.set(PollFlags::OUT, client.is_waiting());
+            flags.set(PollFlags::OUT, client.has_queued_packets());
             if !flags.is_empty() {
-                watch(Source::Client(id), client.socket.as_fd(), flags);
+                watch(PollSource::Client(id), client.socket.as_fd(), flags);
             }
         }
         for (vm, child) in &self.children {
             if let Some(launch) = child.launch() {
-                watch(Source::Launch(*vm), launch.as_fd(), PollFlags::IN);
+                watch(PollSource::Launch(*vm), launch.as_fd(), PollFlags::IN);
             }
             if let Some(pidfd) = child.pidfd() {
-                watch(Source::Process(*vm), pidfd.as_fd(), PollFlags::IN);
+                watch(PollSource::Process(*vm), pidfd.as_fd(), PollFlags::IN);
             }
         }
         if let Some(sentinel) = &self.sentinel {
-            watch(Source::Sentinel, sentinel.as_fd(), PollFlags::IN);
+            watch(PollSource::Sentinel, sentinel.as_fd(), PollFlags::IN);
             if !sentinel.is_ready {
-                watch(Source::SentinelSocket, sentinel.socket.as_fd(), PollFlags::IN);
+                watch(PollSource::SentinelSocket, sentinel.socket.as_fd(), PollFlags::IN);
             }
         }
         for (vm, reader) in self.readers.iter() {
-            watch(Source::Reader(vm), reader.pidfd(), PollFlags::IN);
+            watch(PollSource::Reader(vm), reader.pidfd(), PollFlags::IN);
             if let Some(output) = reader.output() {
-                watch(Source::ReaderOutput(vm), output, PollFlags::IN);
+                watch(PollSource::ReaderOutput(vm), output, PollFlags::IN);
             }
         }
         let mut polled: Vec<PollFd<'_>> = watched
@@ -274,59 +274,59 @@ impl Guard {
         // Adds one millisecond, so that rounding does not wake the loop too early.
         let next_ms = next_ms.map(|next_ms| u64::try_from(next_ms).unwrap_or(u64::MAX).saturating_add(1));
         let now_ms = freezing::now_ms();
-        let leases = [self.until_next_tick(now_ms), self.until_claims_are_due(now_ms)];
+        let leases = [self.until_next_tick(now_ms), self.reader_wakeup_ms(now_ms)];
         // While an upgrade is due, the loop checks regularly how much of the lease is left.
-        let look = self.upgrade.is_due().then_some(TICK_MS);
-        let sleep_ms = leases.into_iter().chain([next_ms, look]).flatten().min()?;
+        let upgrade_poll_ms = self.upgrade.is_due().then_some(TICK_MS);
+        let sleep_ms = leases.into_iter().chain([next_ms, upgrade_poll_ms]).flatten().min()?;
         Some(now_ms.saturating_add(sleep_ms))
     }
 
-    fn serve(&mut self, source: Source, flags: PollFlags) {
+    fn serve(&mut self, source: PollSource, flags: PollFlags) {
         match source {
-            Source::Listener => self.clients.accept(&self.listener),
-            Source::Signals => self.serve_signals(),
-            Source::Candidate => self.serve_candidate(),
-            Source::Launch(vm) => self.advance_launch(vm),
-            Source::Process(vm) => self.notice_exit(vm),
-            Source::ReaderOutput(vm) => self.hear_reader(vm),
-            Source::Reader(vm) => self.bury_reader(vm),
-            Source::Sentinel => self.bury_sentinel(),
-            Source::SentinelSocket => self.hear_sentinel(),
-            Source::Client(id) => {
+            PollSource::Listener => self.clients.accept(&self.listener),
+            PollSource::Signals => self.serve_signals(),
+            PollSource::UpgradeCandidate => self.serve_candidate(),
+            PollSource::Launch(vm) => self.advance_launch(vm),
+            PollSource::Process(vm) => self.handle_exit(vm),
+            PollSource::ReaderOutput(vm) => self.handle_reader_output(vm),
+            PollSource::Reader(vm) => self.reap_reader(vm),
+            PollSource::Sentinel => self.reap_sentinel(),
+            PollSource::SentinelSocket => self.poll_sentinel(),
+            PollSource::Client(id) => {
                 if flags.contains(PollFlags::OUT) {
                     self.clients.flush(id);
                 }
                 if flags.intersects(PollFlags::IN | PollFlags::HUP | PollFlags::ERR)
-                    && let Incoming::Order {
-                        asker,
+                    && let ClientInput::Request {
+                        requester,
                         order,
                         descriptors,
                     } = self.clients.receive(id)
                 {
-                    self.serve_order(asker, order, descriptors);
+                    self.serve_request(requester, order, descriptors);
                 }
             }
         }
     }
 
     fn serve_signals(&mut self) {
-        let came = self.signals.take();
-        if came.hangup {
+        let pending = self.signals.take();
+        if pending.hangup {
             self.begin_upgrade(None, None);
         }
-        if came.terminate {
-            let running = self.running();
+        if pending.terminate {
+            let running = self.running_count();
             if running == 0 || self.options.leave_running {
-                say(&format!("exiting on SIGTERM; leaving {running} VMs in place"));
-                self.ending = true;
+                log(&format!("exiting on SIGTERM; leaving {running} VMs in place"));
+                self.shutting_down = true;
             } else {
-                say(&format!("ignoring SIGTERM: {running} VMs are still running"));
+                log(&format!("ignoring SIGTERM: {running} VMs are still running"));
             }
         }
     }
 
     /// How many children have not exited.
-    fn running(&self) -> usize {
+    fn running_count(&self) -> usize {
         self.children.values().filter(|child| !child.is_exited()).count()
     }
 }

@@ -11,42 +11,42 @@ use std::sync::atomic::AtomicBool;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM};
 
 /// The signals that the guard handles. They are blocked while it replaces its program.
-pub const MEANINGFUL: [i32; 2] = [SIGHUP, SIGTERM];
+pub const HANDLED_SIGNALS: [i32; 2] = [SIGHUP, SIGTERM];
 
 #[derive(Debug)]
 pub struct Signals {
     hangup: UnixStream,
     terminate: UnixStream,
-    either: rustix::fd::OwnedFd,
+    epoll: rustix::fd::OwnedFd,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Came {
+pub struct PendingSignals {
     pub hangup: bool,
     pub terminate: bool,
 }
 
 impl Signals {
-    pub fn receive() -> io::Result<Self> {
+    pub fn register() -> io::Result<Self> {
         // If the parent process ignores SIGCHLD, the guard inherits that, and the kernel keeps no exit status for it.
         // Installing a handler undoes this. The flag that the handler sets is not used.
         signal_hook::flag::register(SIGCHLD, Arc::new(AtomicBool::new(false)))?;
         let (hangup, terminate) = (listen_to(SIGHUP)?, listen_to(SIGTERM)?);
-        let either = rustix::event::epoll::create(rustix::event::epoll::CreateFlags::CLOEXEC)?;
+        let epoll = rustix::event::epoll::create(rustix::event::epoll::CreateFlags::CLOEXEC)?;
         for stream in [&hangup, &terminate] {
             let data = rustix::event::epoll::EventData::new_u64(0);
-            rustix::event::epoll::add(&either, stream, data, rustix::event::epoll::EventFlags::IN)?;
+            rustix::event::epoll::add(&epoll, stream, data, rustix::event::epoll::EventFlags::IN)?;
         }
         Ok(Self {
             hangup,
             terminate,
-            either,
+            epoll,
         })
     }
 
     /// Returns which signals arrived since the last call.
-    pub fn take(&mut self) -> Came {
-        Came {
+    pub fn take(&mut self) -> PendingSignals {
+        PendingSignals {
             hangup: drain(&mut self.hangup),
             terminate: drain(&mut self.terminate),
         }
@@ -56,7 +56,7 @@ impl Signals {
 /// Readable when any of the signals has arrived.
 impl AsFd for Signals {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.either.as_fd()
+        self.epoll.as_fd()
     }
 }
 
@@ -68,10 +68,10 @@ fn listen_to(signal: i32) -> io::Result<UnixStream> {
 }
 
 fn drain(stream: &mut UnixStream) -> bool {
-    let mut came = false;
+    let mut received = false;
     let mut bytes = [0; 64];
     while stream.read(&mut bytes).is_ok_and(|count| count > 0) {
-        came = true;
+        received = true;
     }
-    came
+    received
 }

@@ -5,16 +5,16 @@ use std::time::Instant;
 
 use plasmavmc_types::VmId;
 
-use super::child::{Child, State};
-use super::clients::Asker;
-use super::{Guard, MOST_CHILDREN};
-use crate::launch::{self, Failure, PATIENCE, Prepared, Progress, Started};
-use crate::records::{self, KeptLease, Record};
-use crate::wire::{Answer, Held, Phase, Refusal, SpawnOrder};
+use super::child::{Child, ChildState};
+use super::clients::RequestOrigin;
+use super::{Guard, MAX_CHILDREN};
+use crate::launch::{self, LAUNCH_TIMEOUT, LaunchProgress, LauncherFailure, Prepared, StartedLauncher};
+use crate::records::{self, ChildRecord, LeaseRecord};
+use crate::wire::{ChildInfo, ChildPhase, GuardRefusal, GuardResponse, SpawnRequest};
 use crate::{identity, journal};
 
-impl From<Failure> for Refusal {
-    fn from(failure: Failure) -> Self {
+impl From<LauncherFailure> for GuardRefusal {
+    fn from(failure: LauncherFailure) -> Self {
         Self::Launch {
             step: failure.step,
             errno: failure.errno,
@@ -27,21 +27,21 @@ impl Guard {
     /// Returns `Ok` with a child if the same order already started it, and `Ok(None)` if the order is answered later.
     pub(super) fn spawn(
         &mut self,
-        asker: Asker,
-        order: SpawnOrder,
+        requester: RequestOrigin,
+        order: SpawnRequest,
         descriptors: &[OwnedFd],
-    ) -> Result<Option<Held>, Refusal> {
+    ) -> Result<Option<ChildInfo>, GuardRefusal> {
         let vm = order.key.vm;
-        if let Some(held) = self.children.get(&vm).map(Child::held) {
-            let same = held.key == order.key && matches!(held.phase, Phase::Running | Phase::Adopted);
+        if let Some(held) = self.children.get(&vm).map(Child::info) {
+            let same = held.key == order.key && matches!(held.phase, ChildPhase::Running | ChildPhase::Adopted);
             return if same {
                 Ok(Some(held))
             } else {
-                Err(Refusal::Busy(Box::new(held)))
+                Err(GuardRefusal::Busy(Box::new(held)))
             };
         }
-        if self.children.len() >= MOST_CHILDREN {
-            return Err(Refusal::Full { limit: MOST_CHILDREN });
+        if self.children.len() >= MAX_CHILDREN {
+            return Err(GuardRefusal::Full { limit: MAX_CHILDREN });
         }
         let mut problems = order.problems();
         if descriptors.len() != order.descriptors_expected() {
@@ -52,26 +52,40 @@ impl Guard {
             ));
         }
         if !problems.is_empty() {
-            return Err(Refusal::Invalid { problems });
+            return Err(GuardRefusal::Invalid { problems });
         }
         if order.lease.is_some() {
             self.require_lease()?;
         }
         let key = order.key;
-        let lease = order.lease.clone().map(KeptLease::from);
-        let Started { pid, pidfd, launch } = launch::start(order, descriptors, self.limits, Instant::now())?;
+        let lease = order.lease.clone().map(LeaseRecord::from);
+        let StartedLauncher { pid, pidfd, launch } = launch::start(order, descriptors, self.limits, Instant::now())?;
         let pid = pid.as_raw_nonzero().get();
         let (start_ticks, state) = match identity::start_ticks(pid) {
-            Ok(start_ticks) => (start_ticks, State::Preparing { pidfd, launch, asker }),
+            Ok(start_ticks) => (
+                start_ticks,
+                ChildState::Preparing {
+                    pidfd,
+                    launch,
+                    requester,
+                },
+            ),
             // Dropping the launch ends the launcher. It is reaped like any other that failed.
             Err(error) => {
                 let problem = format!("cannot read the process start time: {error}");
-                let refusal = Refusal::Records { problem };
-                let asker = Some(asker);
-                (0, State::Ending { pidfd, refusal, asker })
+                let refusal = GuardRefusal::Records { problem };
+                let requester = Some(requester);
+                (
+                    0,
+                    ChildState::Ending {
+                        pidfd,
+                        refusal,
+                        requester,
+                    },
+                )
             }
         };
-        let mut record = Record::new(&self.boot_id, key, pid, start_ticks);
+        let mut record = ChildRecord::new(&self.boot_id, key, pid, start_ticks);
         record.lease = lease;
         let child = Child {
             record,
@@ -87,17 +101,17 @@ impl Guard {
     pub(super) fn advance_launch(&mut self, vm: VmId) {
         let Some(child) = self.children.get(&vm) else { return };
         let Some(launch) = child.launch() else { return };
-        let registered = matches!(child.state, State::Registered { .. });
+        let registered = matches!(child.state, ChildState::Registered { .. });
         match launch.progress() {
-            Progress::Waiting => {}
-            Progress::Prepared(prepared) if !registered => self.register(vm, prepared),
-            Progress::Prepared(_) => {}
-            Progress::Failed(failure) => self.end_launch(vm, failure.into()),
-            Progress::Closed if registered => self.begin_running(vm),
-            Progress::Closed => {
+            LaunchProgress::Waiting => {}
+            LaunchProgress::Prepared(prepared) if !registered => self.register(vm, prepared),
+            LaunchProgress::Prepared(_) => {}
+            LaunchProgress::Failed(failure) => self.abort_launch(vm, failure.into()),
+            LaunchProgress::Closed if registered => self.mark_running(vm),
+            LaunchProgress::Closed => {
                 // The reason is known when the launcher is reaped.
                 let problem = String::new();
-                self.end_launch(vm, Refusal::LaunchDied { problem });
+                self.abort_launch(vm, GuardRefusal::LaunchDied { problem });
             }
         }
     }
@@ -109,7 +123,7 @@ impl Guard {
         };
         child.record.notes = prepared.notes;
         child.record.cgroup = prepared.cgroup;
-        let written = records::write(&child.record).map_err(|error| Refusal::Records {
+        let written = records::write(&child.record).map_err(|error| GuardRefusal::Records {
             problem: error.to_string(),
         });
         // The lease may have expired while the launcher worked. A child that must not execute is not started.
@@ -118,63 +132,76 @@ impl Guard {
             false => Ok(()),
         });
         let going = permitted.and_then(|()| match child.launch() {
-            Some(launch) => launch.go().map_err(Refusal::from),
+            Some(launch) => launch.allow_exec().map_err(GuardRefusal::from),
             None => Ok(()),
         });
         child.state = match child.state {
-            State::Preparing { pidfd, launch, asker } => State::Registered { pidfd, launch, asker },
+            ChildState::Preparing {
+                pidfd,
+                launch,
+                requester,
+            } => ChildState::Registered {
+                pidfd,
+                launch,
+                requester,
+            },
             other => other,
         };
         self.children.insert(vm, child);
         if let Err(refusal) = going {
-            self.end_launch(vm, refusal);
+            self.abort_launch(vm, refusal);
         }
     }
 
-    fn begin_running(&mut self, vm: VmId) {
+    fn mark_running(&mut self, vm: VmId) {
         let Some(mut child) = self.children.remove(&vm) else {
             return;
         };
         let mut started = None;
         child.state = match child.state {
-            State::Registered { pidfd, asker, .. } => {
-                started = Some(asker);
-                State::Running { pidfd }
+            ChildState::Registered { pidfd, requester, .. } => {
+                started = Some(requester);
+                ChildState::Running { pidfd }
             }
             other => other,
         };
-        let held = child.held();
+        let held = child.info();
         self.children.insert(vm, child);
-        if let Some(asker) = started {
-            self.clients.answer(asker, Answer::Held(held), None);
+        if let Some(requester) = started {
+            self.clients.answer(requester, GuardResponse::Held(held), None);
         }
     }
 
     /// Kills a launcher. The order is answered when the launcher is gone.
-    fn end_launch(&mut self, vm: VmId, refusal: Refusal) {
+    fn abort_launch(&mut self, vm: VmId, refusal: GuardRefusal) {
         let Some(mut child) = self.children.remove(&vm) else {
             return;
         };
         if let Err(errno) = child.kill() {
-            journal::say(&format!("failed to kill the launcher of VM {vm}: {errno}"));
+            journal::log(&format!("failed to kill the launcher of VM {vm}: {errno}"));
         }
         child.state = match child.state {
-            State::Preparing { pidfd, asker, .. } | State::Registered { pidfd, asker, .. } => {
+            ChildState::Preparing { pidfd, requester, .. } | ChildState::Registered { pidfd, requester, .. } => {
                 // A launcher that hangs in a system call on a dead mount does not even react to SIGKILL, so the answer
                 // does not wait.
-                let slow = matches!(refusal, Refusal::LaunchTimeout { .. });
+                let slow = matches!(refusal, GuardRefusal::LaunchTimeout { .. });
                 if slow {
-                    self.clients.answer(asker, Answer::Refused(refusal.clone()), None);
+                    self.clients
+                        .answer(requester, GuardResponse::Refused(refusal.clone()), None);
                 }
-                let asker = (!slow).then_some(asker);
-                State::Ending { pidfd, refusal, asker }
+                let requester = (!slow).then_some(requester);
+                ChildState::Ending {
+                    pidfd,
+                    refusal,
+                    requester,
+                }
             }
             other => other,
         };
         self.children.insert(vm, child);
     }
 
-    pub(super) fn end_slow_launches(&mut self, now: Instant) {
+    pub(super) fn abort_slow_launches(&mut self, now: Instant) {
         let slow = |child: &Child| child.launch().is_some_and(|launch| launch.deadline <= now);
         let slow: Vec<VmId> = self
             .children
@@ -183,8 +210,8 @@ impl Guard {
             .map(|(vm, _)| *vm)
             .collect();
         for vm in slow {
-            let after_ms = u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX);
-            self.end_launch(vm, Refusal::LaunchTimeout { after_ms });
+            let after_ms = u64::try_from(LAUNCH_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+            self.abort_launch(vm, GuardRefusal::LaunchTimeout { after_ms });
         }
     }
 }

@@ -22,20 +22,20 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, pidfd_send_signal};
 
-use super::child::{Child, Reaped, reap};
-use super::clients::Asker;
+use super::child::{Child, ReapOutcome, reap};
+use super::clients::RequestOrigin;
 use super::handover;
-use super::signals::MEANINGFUL;
+use super::signals::HANDLED_SIGNALS;
 use super::{Guard, GuardError, freezing};
-use crate::journal::say;
-use crate::process::{self, Started};
-use crate::sys::{self, NOT_EXECUTED};
-use crate::wire::{Answer, Refusal};
+use crate::journal::log;
+use crate::process::{self, SpawnedProcess};
+use crate::sys::{self, EXIT_EXEC_FAILED};
+use crate::wire::{GuardRefusal, GuardResponse};
 
 /// The version of the handover between two programs. It is 2 since leases exist, because a program without leases must
 /// not take over.
 pub const HANDOVER_VERSION: u32 = 2;
-const OLDEST_UNDERSTOOD: u32 = 1;
+const MIN_HANDOVER_VERSION: u32 = 1;
 /// `plasmavmc-guard can-resume VERSION` exits with [`CAN_RESUME`] if it understands that version.
 pub const CHECK_COMMAND: &str = "can-resume";
 /// Not 0, because a program that does not know this command may also exit with 0.
@@ -44,40 +44,40 @@ pub const CAN_RESUME: u8 = 113;
 pub fn can_resume(version: &str) -> bool {
     version
         .parse()
-        .is_ok_and(|version| (OLDEST_UNDERSTOOD..=HANDOVER_VERSION).contains(&version))
+        .is_ok_and(|version| (MIN_HANDOVER_VERSION..=HANDOVER_VERSION).contains(&version))
 }
 
 /// The argument for the exec of the new program.
 pub const RESUME_COMMAND: &str = "resume";
 
-const CHECK_PATIENCE: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the timeout of a launch.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(12);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// While a launch settles, orders wait, including those that extend the lease. If less than this is left of the lease,
 /// the guard serves them and gives up the upgrade: a failed upgrade is better than frozen children.
-const LEAST_LEASE_MS: u64 = 1500;
+const MIN_LEASE_MS: u64 = 1500;
 
 #[derive(Debug)]
-pub enum Upgrade {
+pub enum UpgradeState {
     Idle,
     Checking {
-        wanted: Wanted,
+        request: PendingUpgrade,
         candidate: OwnedFd,
         deadline: Instant,
     },
     Due {
-        wanted: Wanted,
+        request: PendingUpgrade,
         deadline: Instant,
     },
 }
 
 #[derive(Debug)]
-pub struct Wanted {
+pub struct PendingUpgrade {
     program: PathBuf,
-    asker: Option<Asker>,
+    requester: Option<RequestOrigin>,
 }
 
-impl Upgrade {
+impl UpgradeState {
     pub fn is_idle(&self) -> bool {
         matches!(self, Self::Idle)
     }
@@ -104,56 +104,56 @@ impl Upgrade {
 impl Guard {
     /// Starts an upgrade with the check of the new program. Only one upgrade runs at a time; a signal during an
     /// upgrade is ignored.
-    pub(super) fn begin_upgrade(&mut self, program: Option<String>, asker: Option<Asker>) {
+    pub(super) fn begin_upgrade(&mut self, program: Option<String>, requester: Option<RequestOrigin>) {
         if !self.upgrade.is_idle() {
             return;
         }
         let program = program.map_or_else(|| self.program.clone(), PathBuf::from);
-        let wanted = Wanted { program, asker };
-        if !wanted.program.is_absolute() {
-            let problem = format!("{} is not an absolute path", wanted.program.display());
-            self.refuse_upgrade(wanted.asker, problem);
+        let request = PendingUpgrade { program, requester };
+        if !request.program.is_absolute() {
+            let problem = format!("{} is not an absolute path", request.program.display());
+            self.fail_upgrade(request.requester, problem);
             return;
         }
         let check = [CHECK_COMMAND.to_owned(), HANDOVER_VERSION.to_string()];
-        match process::start(&wanted.program, &check, None, None) {
-            Ok(Started { pidfd: candidate, .. }) => {
-                self.upgrade = Upgrade::Checking {
-                    wanted,
+        match process::start(&request.program, &check, None, None) {
+            Ok(SpawnedProcess { pidfd: candidate, .. }) => {
+                self.upgrade = UpgradeState::Checking {
+                    request,
                     candidate,
-                    deadline: Instant::now() + CHECK_PATIENCE,
+                    deadline: Instant::now() + CHECK_TIMEOUT,
                 };
             }
             Err(error) => {
-                let problem = format!("{} cannot be started: {error}", wanted.program.display());
-                self.refuse_upgrade(wanted.asker, problem);
+                let problem = format!("{} cannot be started: {error}", request.program.display());
+                self.fail_upgrade(request.requester, problem);
             }
         }
     }
 
     /// Called when the candidate has finished its check.
     pub(super) fn serve_candidate(&mut self) {
-        let Upgrade::Checking { candidate, .. } = &self.upgrade else {
+        let UpgradeState::Checking { candidate, .. } = &self.upgrade else {
             return;
         };
         let code = match reap(candidate.as_fd()) {
-            Reaped::NotYet => return,
-            Reaped::Status(status) => status.exit_status(),
-            Reaped::Lost => None,
+            ReapOutcome::NotYet => return,
+            ReapOutcome::Status(status) => status.exit_status(),
+            ReapOutcome::Lost => None,
         };
-        let Upgrade::Checking { wanted, .. } = std::mem::replace(&mut self.upgrade, Upgrade::Idle) else {
+        let UpgradeState::Checking { request, .. } = std::mem::replace(&mut self.upgrade, UpgradeState::Idle) else {
             return;
         };
         if code == Some(i32::from(CAN_RESUME)) {
-            let deadline = Instant::now() + SETTLE_PATIENCE;
-            self.upgrade = Upgrade::Due { wanted, deadline };
+            let deadline = Instant::now() + SETTLE_TIMEOUT;
+            self.upgrade = UpgradeState::Due { request, deadline };
         } else {
-            let program = wanted.program.display();
+            let program = request.program.display();
             let problem = match code {
-                Some(code) if code == i32::from(NOT_EXECUTED) => format!("{program} cannot be executed"),
+                Some(code) if code == i32::from(EXIT_EXEC_FAILED) => format!("{program} cannot be executed"),
                 _ => format!("{program} does not support handover version {HANDOVER_VERSION}"),
             };
-            self.refuse_upgrade(wanted.asker, problem);
+            self.fail_upgrade(request.requester, problem);
         }
     }
 
@@ -161,49 +161,52 @@ impl Guard {
     pub(super) fn advance_upgrade(&mut self, now: Instant) {
         let is_late = self.upgrade.deadline().is_some_and(|deadline| deadline <= now);
         // The new program treats a sentinel that it takes over as ready.
-        let is_posting = !self.put_off.is_empty() || (self.sentinel.is_some() && !self.has_sentinel());
-        let settled = !is_posting && !self.children.values().any(Child::is_unsettled);
-        match std::mem::replace(&mut self.upgrade, Upgrade::Idle) {
-            Upgrade::Checking { wanted, candidate, .. } if is_late => {
+        let sentinel_pending = !self.deferred.is_empty() || (self.sentinel.is_some() && !self.has_sentinel());
+        let settled = !sentinel_pending && !self.children.values().any(Child::is_launching);
+        match std::mem::replace(&mut self.upgrade, UpgradeState::Idle) {
+            UpgradeState::Checking { request, candidate, .. } if is_late => {
                 // The candidate is not reaped, because that could block. As a zombie it only occupies an entry in the
                 // process table.
                 let _ = pidfd_send_signal(&candidate, Signal::KILL);
-                self.refuse_upgrade(wanted.asker, "the compatibility check timed out".to_owned());
+                self.fail_upgrade(request.requester, "the compatibility check timed out".to_owned());
             }
-            Upgrade::Due { wanted, .. } if settled => self.replace_program(&wanted),
-            Upgrade::Due { wanted, .. } if is_late => {
-                self.refuse_upgrade(wanted.asker, "timed out waiting for a launch in progress".to_owned());
+            UpgradeState::Due { request, .. } if settled => self.replace_program(&request),
+            UpgradeState::Due { request, .. } if is_late => {
+                self.fail_upgrade(
+                    request.requester,
+                    "timed out waiting for a launch in progress".to_owned(),
+                );
             }
-            Upgrade::Due { wanted, .. } if self.lease_runs_short() => {
+            UpgradeState::Due { request, .. } if self.lease_expires_soon() => {
                 let problem = "a launch is still in progress and the lease is about to expire".to_owned();
-                self.refuse_upgrade(wanted.asker, problem);
+                self.fail_upgrade(request.requester, problem);
             }
             other => self.upgrade = other,
         }
     }
 
-    fn lease_runs_short(&self) -> bool {
+    fn lease_expires_soon(&self) -> bool {
         let ahead_ms = self.deadman.until_ms().saturating_sub(freezing::now_ms());
         // If the lease has already expired, there is nothing to lose.
-        (1..LEAST_LEASE_MS).contains(&ahead_ms) && self.children.values().any(Child::is_leased)
+        (1..MIN_LEASE_MS).contains(&ahead_ms) && self.children.values().any(Child::is_leased)
     }
 
-    fn replace_program(&mut self, wanted: &Wanted) {
-        say(&format!("upgrading in place to {}", wanted.program.display()));
-        let Err(error) = self.hand_over_and_execute(wanted);
+    fn replace_program(&mut self, request: &PendingUpgrade) {
+        log(&format!("upgrading in place to {}", request.program.display()));
+        let Err(error) = self.hand_over_and_execute(request);
         // The guard still has all its descriptors, because the handover only contained copies.
-        let restored = discard_stdin().and_then(|()| sys::let_signals_through());
+        let restored = discard_stdin().and_then(|()| sys::unblock_signals());
         if let Err(error) = restored {
-            say(&format!("after a failed upgrade: {error}"));
+            log(&format!("after a failed upgrade: {error}"));
         }
-        self.refuse_upgrade(wanted.asker, error.to_string());
+        self.fail_upgrade(request.requester, error.to_string());
     }
 
-    fn hand_over_and_execute(&mut self, wanted: &Wanted) -> io::Result<std::convert::Infallible> {
-        let program = CString::new(wanted.program.as_os_str().as_bytes())?;
-        let waiting = handover::pack(self, &wanted.program, wanted.asker)?;
+    fn hand_over_and_execute(&mut self, request: &PendingUpgrade) -> io::Result<std::convert::Infallible> {
+        let program = CString::new(request.program.as_os_str().as_bytes())?;
+        let waiting = handover::pack(self, &request.program, request.requester)?;
         // Otherwise a second SIGHUP between exec and the new program's handlers would end it.
-        sys::hold_signals_back(&MEANINGFUL)?;
+        sys::block_signals(&HANDLED_SIGNALS)?;
         rustix::stdio::dup2_stdin(&waiting)?;
         drop(waiting);
         let resume = CString::new(RESUME_COMMAND)?;
@@ -211,41 +214,41 @@ impl Guard {
         Err(sys::replace_program(&program, &arguments))
     }
 
-    fn refuse_upgrade(&mut self, asker: Option<Asker>, problem: String) {
-        say(&format!("upgrade failed: {problem}"));
+    fn fail_upgrade(&mut self, requester: Option<RequestOrigin>, problem: String) {
+        log(&format!("upgrade failed: {problem}"));
         self.last_upgrade_problem = Some(problem.clone());
-        if let Some(asker) = asker {
-            let refusal = Refusal::NotUpgraded { problem };
-            self.clients.answer(asker, Answer::Refused(refusal), None);
+        if let Some(requester) = requester {
+            let refusal = GuardRefusal::NotUpgraded { problem };
+            self.clients.answer(requester, GuardResponse::Refused(refusal), None);
         }
     }
 
     /// Continues where the previous program stopped.
     pub fn resume() -> Result<Self, GuardError> {
-        let (mut guard, asker) = handover::unpack()?;
+        let (mut guard, requester) = handover::unpack()?;
         discard_stdin().map_err(|source| GuardError::Io {
             action: "release its standard input",
             source,
         })?;
-        sys::let_signals_through().map_err(|source| GuardError::Io {
+        sys::unblock_signals().map_err(|source| GuardError::Io {
             action: "receive signals",
             source,
         })?;
-        say(&format!(
+        log(&format!(
             "resumed as version {} with {} VMs",
             env!("CARGO_PKG_VERSION"),
             guard.children.len()
         ));
-        if let Some(asker) = asker {
-            guard.clients.answer(asker, Answer::Done, None);
+        if let Some(requester) = requester {
+            guard.clients.answer(requester, GuardResponse::Done, None);
         }
         Ok(guard)
     }
 }
 
 fn discard_stdin() -> io::Result<()> {
-    let nothing = std::fs::File::open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nothing)?;
+    let dev_null = std::fs::File::open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&dev_null)?;
     Ok(())
 }
 

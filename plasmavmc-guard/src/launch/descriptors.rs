@@ -9,21 +9,21 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 
-use crate::wire::order::HIGHEST_NUMBER;
+use crate::wire::order::MAX_PASSED_FD;
 
 /// The launcher's own descriptors start at this number.
-pub const OWN_LOWEST: i32 = HIGHEST_NUMBER + 1;
+pub const MIN_LAUNCHER_FD: i32 = MAX_PASSED_FD + 1;
 
 /// Returns the placed descriptors. They stay open across exec and must not be dropped before it. Exec closes everything
 /// else above standard error.
-pub fn place(passed: Vec<OwnedFd>, numbers: &[i32]) -> io::Result<Vec<OwnedFd>> {
+pub fn renumber(passed: Vec<OwnedFd>, numbers: &[i32]) -> io::Result<Vec<OwnedFd>> {
     if passed.len() != numbers.len() {
         let problem = format!("received {} descriptors, expected {}", passed.len(), numbers.len());
         return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
     }
     let moved: Vec<OwnedFd> = passed
         .into_iter()
-        .map(|descriptor| fcntl_dupfd_cloexec(&descriptor, OWN_LOWEST))
+        .map(|descriptor| fcntl_dupfd_cloexec(&descriptor, MIN_LAUNCHER_FD))
         .collect::<Result<_, _>>()?;
     crate::sys::close_on_exec_from(3)?;
     let mut placed = Vec::with_capacity(moved.len());

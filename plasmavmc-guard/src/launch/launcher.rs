@@ -5,11 +5,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use super::{Assignment, Failure, FromLauncher, Prepared, ToLauncher, descriptors, steps};
-use crate::wire::socket::{self, Received};
-use crate::wire::{self, SpawnOrder, Step};
+use super::{FromLauncher, LaunchAssignment, LauncherFailure, Prepared, ToLauncher, descriptors, steps};
+use crate::wire::socket::{self, ReceiveOutcome};
+use crate::wire::{self, LaunchStep, SpawnRequest};
 
-type Outcome<T> = Result<T, Failure>;
+type LaunchResult<T> = Result<T, LauncherFailure>;
 
 /// The exit code if the guard sent no order, or one that we cannot read.
 const NO_ORDER: u8 = 2;
@@ -19,27 +19,28 @@ const FAILED: u8 = 1;
 /// Becomes the ordered program. Returns only if that did not happen.
 pub fn run() -> ExitCode {
     // The guard may block signals while it replaces its program. The launched program must not inherit that.
-    if crate::sys::let_signals_through().is_err() {
+    if crate::sys::unblock_signals().is_err() {
         return ExitCode::from(NO_ORDER);
     }
     // Moved above all numbers that an order may use, and closed by exec.
     let stdin = std::io::stdin();
-    let Ok(guard) = rustix::io::fcntl_dupfd_cloexec(&stdin, descriptors::OWN_LOWEST) else {
+    let Ok(guard) = rustix::io::fcntl_dupfd_cloexec(&stdin, descriptors::MIN_LAUNCHER_FD) else {
         return ExitCode::from(NO_ORDER);
     };
     let Some((assignment, passed)) = receive_assignment(&guard) else {
         return ExitCode::from(NO_ORDER);
     };
-    let Err(failure) = become_program(&guard, &assignment, passed) else {
+    let Err(failure) = prepare_and_exec(&guard, &assignment, passed) else {
         // The guard is gone. Without its "go", the program is not executed.
         return ExitCode::SUCCESS;
     };
-    tell(&guard, &FromLauncher::Failed(failure));
+    send_to_guard(&guard, &FromLauncher::Failed(failure));
     ExitCode::from(FAILED)
 }
 
-fn receive_assignment(guard: &OwnedFd) -> Option<(Assignment, Vec<OwnedFd>)> {
-    let Ok(Received::Packet { bytes, descriptors }) = socket::receive_waiting(guard, wire::MAX_DESCRIPTORS) else {
+fn receive_assignment(guard: &OwnedFd) -> Option<(LaunchAssignment, Vec<OwnedFd>)> {
+    let Ok(ReceiveOutcome::Packet { bytes, descriptors }) = socket::receive_blocking(guard, wire::MAX_DESCRIPTORS)
+    else {
         return None;
     };
     match wire::decode(&bytes) {
@@ -49,78 +50,78 @@ fn receive_assignment(guard: &OwnedFd) -> Option<(Assignment, Vec<OwnedFd>)> {
 }
 
 /// Returns `Ok` if the guard went away before it sent "go".
-fn become_program(guard: &OwnedFd, assignment: &Assignment, passed: Vec<OwnedFd>) -> Outcome<()> {
+fn prepare_and_exec(guard: &OwnedFd, assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> LaunchResult<()> {
     let order = &assignment.order;
     // Kept until exec, because dropping them would close them.
     let (_placed, prepared) = prepare(assignment, passed)?;
-    tell(guard, &FromLauncher::Prepared(prepared));
-    if !told_to_go(guard) {
+    send_to_guard(guard, &FromLauncher::Prepared(prepared));
+    if !wait_for_go(guard) {
         return Ok(());
     }
     // This is the last step for two reasons: a change of user clears the death signal, and a launcher that still waits
     // has to exit when its guard dies instead of being stopped.
-    at(
-        Step::DeathSignal,
+    with_step(
+        LaunchStep::DeathSignal,
         steps::set_death_signal(order.death_signal, assignment.guard_pid),
     )?;
     Err(execute(order))
 }
 
-fn prepare(assignment: &Assignment, passed: Vec<OwnedFd>) -> Outcome<(Vec<OwnedFd>, Prepared)> {
+fn prepare(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> LaunchResult<(Vec<OwnedFd>, Prepared)> {
     let order = &assignment.order;
     let mut found = Prepared::default();
-    at(Step::Session, steps::open_session())?;
-    at(Step::Limits, steps::set_limits(order, assignment.limits))?;
+    with_step(LaunchStep::Session, steps::open_session())?;
+    with_step(LaunchStep::Limits, steps::set_limits(order, assignment.limits))?;
     steps::set_oom_score(order.oom_score_adj, &mut found.notes);
     if let Some(cgroup) = &order.cgroup {
-        let mark = at(Step::Cgroup, steps::join_cgroup(cgroup, &mut found.notes))?;
+        let mark = with_step(LaunchStep::Cgroup, steps::join_cgroup(cgroup, &mut found.notes))?;
         found.cgroup = Some(mark);
     }
-    at(
-        Step::WorkingDirectory,
+    with_step(
+        LaunchStep::WorkingDirectory,
         std::env::set_current_dir(&order.working_directory),
     )?;
     let mut passed = passed.into_iter();
-    let output = at(Step::Output, steps::open_output(order, &mut passed))?;
-    let placed = at(
-        Step::Descriptors,
-        descriptors::place(passed.collect(), &order.descriptors),
+    let output = with_step(LaunchStep::Output, steps::open_output(order, &mut passed))?;
+    let placed = with_step(
+        LaunchStep::Descriptors,
+        descriptors::renumber(passed.collect(), &order.descriptors),
     )?;
-    at(Step::Descriptors, steps::redirect(&output))?;
-    at(Step::Owner, steps::become_owner(order.owner.as_ref()))?;
+    with_step(LaunchStep::Descriptors, steps::redirect_stdio(&output))?;
+    with_step(LaunchStep::Owner, steps::drop_privileges(order.owner.as_ref()))?;
     Ok((placed, found))
 }
 
-fn at<T>(step: Step, outcome: io::Result<T>) -> Outcome<T> {
-    outcome.map_err(|error| Failure {
+fn with_step<T>(step: LaunchStep, outcome: io::Result<T>) -> LaunchResult<T> {
+    outcome.map_err(|error| LauncherFailure {
         step,
         errno: error.raw_os_error(),
         problem: error.to_string(),
     })
 }
 
-fn tell(guard: &OwnedFd, message: &FromLauncher) {
+fn send_to_guard(guard: &OwnedFd, message: &FromLauncher) {
     // If sending fails, the guard is gone, and the next read from the socket shows that.
     if let Ok(packet) = wire::encode(message) {
         let _ = socket::send(guard, &packet, &[]);
     }
 }
 
-fn told_to_go(guard: &OwnedFd) -> bool {
-    let Ok(Received::Packet { bytes, .. }) = socket::receive_waiting(guard, 0) else {
+fn wait_for_go(guard: &OwnedFd) -> bool {
+    let Ok(ReceiveOutcome::Packet { bytes, .. }) = socket::receive_blocking(guard, 0) else {
         return false;
     };
     matches!(wire::decode(&bytes), Ok(ToLauncher::Go))
 }
 
-fn execute(order: &SpawnOrder) -> Failure {
+fn execute(order: &SpawnRequest) -> LauncherFailure {
     let error = Command::new(&order.program)
         .args(&order.arguments)
         .env_clear()
         .envs(&order.environment)
         .exec();
-    Failure {
-        step: Step::Execute,
+    LauncherFailure {
+        step: LaunchStep::Execute,
         errno: error.raw_os_error(),
         problem: format!("{}: {error}", order.program),
     }

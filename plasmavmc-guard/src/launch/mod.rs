@@ -26,11 +26,11 @@ use plasmavmc_types::VmId;
 use rustix::process::{Resource, Rlimit, getrlimit};
 use serde::{Deserialize, Serialize};
 
-use crate::records::CgroupMark;
-use crate::wire::{SpawnOrder, Step};
+use crate::records::CgroupBaseline;
+use crate::wire::{LaunchStep, SpawnRequest};
 
 pub use launcher::run;
-pub use start::{Launch, PATIENCE, Progress, Started, start};
+pub use start::{LAUNCH_TIMEOUT, Launch, LaunchProgress, StartedLauncher, start};
 
 /// The command-line argument that makes this program a launcher.
 pub const COMMAND: &str = "launch";
@@ -41,8 +41,8 @@ fn arguments(vm: VmId) -> [String; 2] {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Assignment {
-    order: SpawnOrder,
+struct LaunchAssignment {
+    order: SpawnRequest,
     guard_pid: i32,
     limits: OriginalLimits,
 }
@@ -50,7 +50,7 @@ struct Assignment {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum ToLauncher {
-    Prepare(Box<Assignment>),
+    Prepare(Box<LaunchAssignment>),
     Go,
 }
 
@@ -58,20 +58,20 @@ enum ToLauncher {
 #[serde(rename_all = "snake_case")]
 enum FromLauncher {
     Prepared(Prepared),
-    Failed(Failure),
+    Failed(LauncherFailure),
 }
 
 /// What a launcher reports when it has set everything up.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Prepared {
     pub notes: Vec<String>,
-    pub cgroup: Option<CgroupMark>,
+    pub cgroup: Option<CgroupBaseline>,
 }
 
 /// The step at which a launch failed, and why.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Failure {
-    pub step: Step,
+pub struct LauncherFailure {
+    pub step: LaunchStep,
     pub errno: Option<i32>,
     pub problem: String,
 }
@@ -79,13 +79,13 @@ pub struct Failure {
 /// The limits that the guard was started with. It raises its own limits and gives these to its children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OriginalLimits {
-    open_files: Pair,
-    locked_memory: Pair,
+    open_files: LimitPair,
+    locked_memory: LimitPair,
 }
 
 /// A soft and a hard limit; `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Pair {
+struct LimitPair {
     soft: Option<u64>,
     hard: Option<u64>,
 }
@@ -95,7 +95,7 @@ impl OriginalLimits {
     pub fn read() -> Self {
         let read = |resource| {
             let limit = getrlimit(resource);
-            Pair {
+            LimitPair {
                 soft: limit.current,
                 hard: limit.maximum,
             }
@@ -107,8 +107,8 @@ impl OriginalLimits {
     }
 }
 
-impl From<Pair> for Rlimit {
-    fn from(pair: Pair) -> Self {
+impl From<LimitPair> for Rlimit {
+    fn from(pair: LimitPair) -> Self {
         Self {
             current: pair.soft,
             maximum: pair.hard,

@@ -12,8 +12,8 @@ use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, se
 
 use super::OriginalLimits;
 use crate::cgroup;
-use crate::records::CgroupMark;
-use crate::wire::{Cgroup, DeathSignal, Output, Owner, SpawnOrder};
+use crate::records::CgroupBaseline;
+use crate::wire::{Cgroup, DeathSignal, OutputTarget, ProcessOwner, SpawnRequest};
 
 /// From linux/magic.h: the type that statfs reports for a cgroup v2 directory.
 const CGROUP2_MAGIC: rustix::fs::FsWord = 0x6367_7270;
@@ -24,7 +24,7 @@ pub fn open_session() -> io::Result<()> {
 }
 
 /// The guard raised its own limits. Its children get the original limits, or those in the order.
-pub fn set_limits(order: &SpawnOrder, original: OriginalLimits) -> io::Result<()> {
+pub fn set_limits(order: &SpawnRequest, original: OriginalLimits) -> io::Result<()> {
     let none = Rlimit {
         current: Some(0),
         maximum: Some(0),
@@ -32,25 +32,25 @@ pub fn set_limits(order: &SpawnOrder, original: OriginalLimits) -> io::Result<()
     setrlimit(Resource::Core, none)?;
     setrlimit(Resource::Memlock, original.locked_memory.into())?;
     let mut open_files: Rlimit = original.open_files.into();
-    if let Some(wanted) = order.open_files {
-        open_files.current = Some(wanted);
-        open_files.maximum = open_files.maximum.map(|maximum| maximum.max(wanted));
+    if let Some(requested) = order.open_files {
+        open_files.current = Some(requested);
+        open_files.maximum = open_files.maximum.map(|maximum| maximum.max(requested));
     }
     setrlimit(Resource::Nofile, open_files)?;
     Ok(())
 }
 
 /// Lowering the score needs a privilege that not every guard has. If it fails, a note reports that.
-pub fn set_oom_score(wanted: i16, notes: &mut Vec<String>) {
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", wanted.to_string()) {
-        notes.push(format!("failed to set the out-of-memory score to {wanted}: {error}"));
+pub fn set_oom_score(requested: i16, notes: &mut Vec<String>) {
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", requested.to_string()) {
+        notes.push(format!("failed to set the out-of-memory score to {requested}: {error}"));
     }
 }
 
 /// Joining the cgroup must succeed, because an order that asks for confinement must not run without it. Its limits may
 /// fail with a note: hosts often do not delegate a controller.
-pub fn join_cgroup(wanted: &Cgroup, notes: &mut Vec<String>) -> io::Result<CgroupMark> {
-    let directory = Path::new(&wanted.directory);
+pub fn join_cgroup(requested: &Cgroup, notes: &mut Vec<String>) -> io::Result<CgroupBaseline> {
+    let directory = Path::new(&requested.directory);
     match std::fs::create_dir(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -60,8 +60,8 @@ pub fn join_cgroup(wanted: &Cgroup, notes: &mut Vec<String>) -> io::Result<Cgrou
         return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
     }
     let limits = [
-        ("cpu.weight", wanted.cpu_weight.map(u64::from)),
-        ("memory.max", wanted.memory_max),
+        ("cpu.weight", requested.cpu_weight.map(u64::from)),
+        ("memory.max", requested.memory_max),
     ];
     for (file, value) in limits {
         let Some(value) = value else { continue };
@@ -73,16 +73,16 @@ pub fn join_cgroup(wanted: &Cgroup, notes: &mut Vec<String>) -> io::Result<Cgrou
         }
     }
     let mut processes = OpenOptions::new().write(true).open(directory.join("cgroup.procs"))?;
-    let mark = cgroup::mark(&wanted.directory);
+    let mark = cgroup::mark(&requested.directory);
     io::Write::write_all(&mut processes, b"0")?;
     Ok(mark)
 }
 
-pub fn open_output(order: &SpawnOrder, passed: &mut impl Iterator<Item = OwnedFd>) -> io::Result<OwnedFd> {
+pub fn open_output(order: &SpawnRequest, passed: &mut impl Iterator<Item = OwnedFd>) -> io::Result<OwnedFd> {
     match &order.output {
-        Output::Discard => Ok(OpenOptions::new().write(true).open("/dev/null")?.into()),
-        Output::File(path) => open_log(Path::new(path)),
-        Output::Passed => passed
+        OutputTarget::Discard => Ok(OpenOptions::new().write(true).open("/dev/null")?.into()),
+        OutputTarget::File(path) => open_log(Path::new(path)),
+        OutputTarget::Passed => passed
             .next()
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no output descriptor was received")),
     }
@@ -108,16 +108,16 @@ fn open_log(path: &Path) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-pub fn redirect(output: &OwnedFd) -> io::Result<()> {
-    let nothing = OpenOptions::new().read(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nothing)?;
+pub fn redirect_stdio(output: &OwnedFd) -> io::Result<()> {
+    let dev_null = OpenOptions::new().read(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&dev_null)?;
     rustix::stdio::dup2_stdout(output)?;
     rustix::stdio::dup2_stderr(output)?;
     Ok(())
 }
 
 /// This call applies to a thread, and a launcher has only one.
-pub fn become_owner(owner: Option<&Owner>) -> io::Result<()> {
+pub fn drop_privileges(owner: Option<&ProcessOwner>) -> io::Result<()> {
     use rustix::process::{Gid, Uid};
     if let Some(owner) = owner {
         let groups: Vec<Gid> = owner.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();

@@ -15,8 +15,8 @@ use plasmavmc_types::{AttemptId, Epoch, Incarnation, VmId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use order::{Cgroup, DeathSignal, Lease, Output, Owner, SpawnOrder};
-pub use refusal::{Refusal, Step};
+pub use order::{Cgroup, DeathSignal, Lease, OutputTarget, ProcessOwner, SpawnRequest};
+pub use refusal::{GuardRefusal, LaunchStep};
 
 /// The version of everything in this module. It does not change as long as packets of older releases can still be read.
 /// Newer fields are omitted when they are empty.
@@ -26,11 +26,11 @@ pub const MAX_PACKET_BYTES: usize = 96 * 1024;
 /// The maximum number of descriptors in one packet.
 pub const MAX_DESCRIPTORS: usize = 64;
 /// The maximum number of children in one `List` answer, so that it fits into a packet.
-pub const LIST_PAGE: usize = 128;
+pub const LIST_PAGE_SIZE: usize = 128;
 
 /// One attempt to run one VM. This identifies a child, so an order for another attempt never affects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Key {
+pub struct ChildKey {
     pub vm: VmId,
     pub attempt: AttemptId,
 }
@@ -38,19 +38,19 @@ pub struct Key {
 /// The orders of clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Order {
+pub enum GuardRequest {
     /// Asks for the guard's state and privileges. Answered by [`Answer::Status`].
     Status,
     /// Lists the children, sorted by VM, starting after this VM. Answered by [`Answer::List`].
     List { after: Option<VmId> },
     /// Runs a process. Answered by [`Answer::Held`] when the process executes the program.
-    Spawn(Box<SpawnOrder>),
+    Spawn(Box<SpawnRequest>),
     /// Sends SIGKILL. Answered by [`Answer::Held`] when the signal is sent, not when the process is gone.
-    Kill(Key),
+    Kill(ChildKey),
     /// Forgets a child that exited. Answered by [`Answer::Held`], for the last time.
-    Collect(Key),
+    Collect(ChildKey),
     /// Asks for a pidfd of the child, which comes with the answer, [`Answer::Held`].
-    Pidfd(Key),
+    Pidfd(ChildKey),
     /// After the answer, the guard reports every exit and every freeze as an [`Event`]. To miss nothing, subscribe
     /// first and then list.
     Subscribe,
@@ -61,12 +61,12 @@ pub enum Order {
     /// Thaws a frozen child, if the deadline is in the future and belongs to the session that checked that the child
     /// may continue: a delayed order must not act on the lease of a later session. Answered by [`Answer::Held`], also
     /// for a child that is not frozen.
-    Thaw { key: Key, epoch: Epoch },
+    Thaw { key: ChildKey, epoch: Epoch },
     /// Makes a running child subject to the deadline though it started without a lease or, if `lease` is absent, ends
     /// that. Of two such orders the one with the higher number wins, whichever arrives first; the other one is refused.
     /// Answered by [`Answer::Held`], also if nothing has to change.
     SetLease {
-        key: Key,
+        key: ChildKey,
         lease: Option<Lease>,
         number: u64,
     },
@@ -79,21 +79,21 @@ pub enum Order {
 /// The guard's answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
-    Status(Box<Status>),
-    List { held: Vec<Held>, more: bool },
-    Held(Held),
+pub enum GuardResponse {
+    Status(Box<GuardStatus>),
+    List { held: Vec<ChildInfo>, more: bool },
+    Held(ChildInfo),
     Done,
-    Refused(Refusal),
+    Refused(GuardRefusal),
 }
 
 /// Messages that the guard sends to subscribers without a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Event {
-    Exited(Held),
-    /// The guard stopped the child because the deadline passed. Only an [`Order::Thaw`] lets it continue.
-    Frozen(Held),
+pub enum GuardEvent {
+    Exited(ChildInfo),
+    /// The guard stopped the child because the deadline passed. Only an [`GuardRequest::Thaw`] lets it continue.
+    Frozen(ChildInfo),
 }
 
 /// A packet to a client.
@@ -103,36 +103,36 @@ pub enum ToClient {
     /// Number 0 answers a packet without a readable number.
     Answer {
         to: u64,
-        answer: Answer,
+        answer: GuardResponse,
     },
-    Event(Event),
+    Event(GuardEvent),
 }
 
 /// A packet to the guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ToGuard {
     pub number: u64,
-    pub order: Order,
+    pub order: GuardRequest,
 }
 
 /// A child as the guard knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
-    pub key: Key,
+pub struct ChildInfo {
+    pub key: ChildKey,
     pub pid: i32,
     /// Field 22 of /proc/PID/stat. It distinguishes the process from a later one with the same pid.
     pub start_ticks: u64,
-    pub phase: Phase,
+    pub phase: ChildPhase,
     /// Settings from the order that this host does not support, as sentences.
     pub notes: Vec<String>,
     /// Absent for a child that the deadline does not affect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<HeldLease>,
+    pub lease: Option<ChildLease>,
 }
 
 /// The lease of a child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldLease {
+pub struct ChildLease {
     pub incarnation: Incarnation,
     /// The guard stopped the child and keeps it stopped, even if the deadline was extended since.
     pub frozen: bool,
@@ -141,7 +141,7 @@ pub struct HeldLease {
 /// The phase of a child; see the diagram in [`crate::daemon`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum ChildPhase {
     /// A launcher sets up the child's environment. The program does not execute yet.
     Preparing,
     /// Its record is written, and the launcher was ordered to execute the program.
@@ -152,17 +152,17 @@ pub enum Phase {
     Adopted,
     /// It was killed before it executed the program, and is not gone yet.
     Ending,
-    Exited(Exit),
+    Exited(ChildExit),
 }
 
-impl Phase {
+impl ChildPhase {
     pub fn is_exited(&self) -> bool {
         matches!(self, Self::Exited(_))
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exit {
+pub struct ChildExit {
     pub reason: ExitReason,
     /// When the guard noticed the exit, in milliseconds since 1970.
     pub seen_unix_ms: u64,
@@ -194,7 +194,7 @@ pub enum ExitReason {
 
 /// The state of a guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct GuardStatus {
     pub pid: i32,
     pub version: String,
     /// How often this process has replaced its program.
@@ -208,7 +208,7 @@ pub struct Status {
     /// `None` if the guard has real-time priority, else the reason.
     pub not_realtime: Option<String>,
     /// Records that matched no process when the guard started, the latest last.
-    pub stale: Vec<Stale>,
+    pub stale: Vec<StaleRecord>,
     /// The latest lease; `None` if this guard has not received one yet.
     #[serde(default)]
     pub lease: Option<LeaseStatus>,
@@ -229,15 +229,15 @@ pub struct LeaseStatus {
 
 /// A record that a guard found and discarded when it started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stale {
+pub struct StaleRecord {
     /// The name of the record's file. Its content may be anything.
     pub record: String,
-    pub key: Option<Key>,
+    pub key: Option<ChildKey>,
     pub reason: String,
 }
 
 #[derive(Deserialize)]
-struct Spoken {
+struct VersionHeader {
     v: u32,
 }
 
@@ -251,10 +251,10 @@ struct Packet<T> {
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error(
-        "unsupported protocol version {spoken}, expected {VERSION}: run the same release on both \
+        "unsupported protocol version {received}, expected {VERSION}: run the same release on both \
          sides"
     )]
-    Version { spoken: u32 },
+    Version { received: u32 },
     #[error("malformed packet of {bytes} bytes")]
     Malformed {
         bytes: usize,
@@ -271,7 +271,7 @@ pub enum EncodeError {
     )]
     TooLong { bytes: usize },
     #[error("failed to encode the message as JSON")]
-    Unwritable(#[from] serde_json::Error),
+    Serialize(#[from] serde_json::Error),
 }
 
 pub fn encode(message: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
@@ -288,9 +288,9 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
         source,
     };
     // Reads only the version first, because a message of another version may differ in everything else.
-    let Spoken { v: spoken } = serde_json::from_slice(bytes).map_err(malformed)?;
-    if spoken != VERSION {
-        return Err(DecodeError::Version { spoken });
+    let VersionHeader { v: received } = serde_json::from_slice(bytes).map_err(malformed)?;
+    if received != VERSION {
+        return Err(DecodeError::Version { received });
     }
     let packet: Packet<T> = serde_json::from_slice(bytes).map_err(malformed)?;
     Ok(packet.message)

@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::Incarnation;
 use serde::{Deserialize, Serialize};
 
-use super::{Key, MAX_DESCRIPTORS};
+use super::{ChildKey, MAX_DESCRIPTORS};
 
 /// The lowest number that a passed descriptor can get in the child.
-const LOWEST_NUMBER: i32 = 3;
+const MIN_PASSED_FD: i32 = 3;
 /// The highest such number. The launcher keeps its own descriptors above it.
-pub(crate) const HIGHEST_NUMBER: i32 = 255;
+pub(crate) const MAX_PASSED_FD: i32 = 255;
 /// A VM has one claims directory in each pool that contains its disks.
-const MOST_CLAIMS: usize = 64;
+const MAX_CLAIMS: usize = 64;
 /// The paths are stored in the child's record, whose size is limited.
-const MOST_CLAIMS_BYTES: usize = 8 * 1024;
+const MAX_CLAIMS_BYTES: usize = 8 * 1024;
 
 /// A process to run. In addition to the settings here, it gets its own session, standard input from /dev/null, no core
 /// dumps, no new privileges, no blocked signals, and no other descriptors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SpawnOrder {
-    pub key: Key,
+pub struct SpawnRequest {
+    pub key: ChildKey,
     /// An absolute path.
     pub program: String,
     /// Without the program's name. One of them must contain the VM's id, because the next guard identifies the process
@@ -31,11 +31,11 @@ pub struct SpawnOrder {
     pub environment: BTreeMap<String, String>,
     /// An absolute path.
     pub working_directory: String,
-    pub output: Output,
+    pub output: OutputTarget,
     /// The numbers that the descriptors in the packet get in the child, in the same order. If the output is passed, its
     /// descriptor comes first in the packet and has no number here.
     pub descriptors: Vec<i32>,
-    pub owner: Option<Owner>,
+    pub owner: Option<ProcessOwner>,
     /// The limit on open descriptors. If absent, the limit that the guard was started with applies.
     pub open_files: Option<u64>,
     pub cgroup: Option<Cgroup>,
@@ -73,10 +73,10 @@ impl Lease {
             }
         }
         let bytes: usize = self.claims.iter().map(String::len).sum();
-        if self.claims.len() > MOST_CLAIMS || bytes > MOST_CLAIMS_BYTES {
+        if self.claims.len() > MAX_CLAIMS || bytes > MAX_CLAIMS_BYTES {
             problems.push(format!(
-                "lease.claims: {} directories of {bytes} bytes exceed the limit of {MOST_CLAIMS} \
-                 directories or {MOST_CLAIMS_BYTES} bytes",
+                "lease.claims: {} directories of {bytes} bytes exceed the limit of {MAX_CLAIMS} \
+                 directories or {MAX_CLAIMS_BYTES} bytes",
                 self.claims.len()
             ));
         }
@@ -87,7 +87,7 @@ impl Lease {
 /// The destination of standard output and standard error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Output {
+pub enum OutputTarget {
     Discard,
     /// Appends to this file. The path is absolute or relative to the working directory. Symbolic links, files with
     /// several hard links and anything but regular files are refused.
@@ -97,7 +97,7 @@ pub enum Output {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct ProcessOwner {
     pub uid: u32,
     pub gid: u32,
     /// All supplementary groups, for example the one that may open /dev/kvm.
@@ -124,16 +124,16 @@ pub enum DeathSignal {
     Kill,
 }
 
-impl SpawnOrder {
+impl SpawnRequest {
     /// An order without any optional settings.
-    pub fn new(key: Key, program: impl Into<String>, working_directory: impl Into<String>) -> Self {
+    pub fn new(key: ChildKey, program: impl Into<String>, working_directory: impl Into<String>) -> Self {
         Self {
             key,
             program: program.into(),
             arguments: Vec::new(),
             environment: BTreeMap::new(),
             working_directory: working_directory.into(),
-            output: Output::Discard,
+            output: OutputTarget::Discard,
             descriptors: Vec::new(),
             owner: None,
             open_files: None,
@@ -146,14 +146,14 @@ impl SpawnOrder {
 
     /// How many descriptors must come with the order.
     pub fn descriptors_expected(&self) -> usize {
-        self.descriptors.len() + usize::from(self.output == Output::Passed)
+        self.descriptors.len() + usize::from(self.output == OutputTarget::Passed)
     }
 
     /// Returns all problems of the order as sentences; empty if it is valid.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         self.check_paths(&mut problems);
-        self.check_words(&mut problems);
+        self.check_strings(&mut problems);
         self.check_descriptors(&mut problems);
         if let Some(lease) = &self.lease {
             self.check_lease(lease, &mut problems);
@@ -210,10 +210,10 @@ impl SpawnOrder {
         }
     }
 
-    fn check_words(&self, problems: &mut Vec<String>) {
+    fn check_strings(&self, problems: &mut Vec<String>) {
         let log = match &self.output {
-            Output::File(path) => Some(path),
-            Output::Discard | Output::Passed => None,
+            OutputTarget::File(path) => Some(path),
+            OutputTarget::Discard | OutputTarget::Passed => None,
         };
         let cgroup = self.cgroup.as_ref().map(|cgroup| &cgroup.directory);
         let words = [&self.program, &self.working_directory]
@@ -249,9 +249,9 @@ impl SpawnOrder {
         }
         let mut taken = BTreeSet::new();
         for number in &self.descriptors {
-            if !(LOWEST_NUMBER..=HIGHEST_NUMBER).contains(number) {
+            if !(MIN_PASSED_FD..=MAX_PASSED_FD).contains(number) {
                 problems.push(format!(
-                    "descriptor number {number} is not in {LOWEST_NUMBER}..={HIGHEST_NUMBER}"
+                    "descriptor number {number} is not in {MIN_PASSED_FD}..={MAX_PASSED_FD}"
                 ));
             }
             if !taken.insert(number) {

@@ -5,11 +5,11 @@ use std::fmt;
 use plasmavmc_types::Epoch;
 use serde::{Deserialize, Serialize};
 
-use super::{Held, Key};
+use super::{ChildInfo, ChildKey};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum GuardRefusal {
     #[error("the guard could not read the packet and closed the connection: {problem}")]
     Unreadable { problem: String },
     #[error("only uid {allowed} and root can connect to this guard, not uid {uid}")]
@@ -19,20 +19,20 @@ pub enum Refusal {
     #[error("invalid request: {}", .problems.join("; "))]
     Invalid { problems: Vec<String> },
     #[error("VM {} already has a process from attempt {} (pid {}, {:?}): collect it after it exits", .0.key.vm, .0.key.attempt, .0.pid, .0.phase)]
-    Busy(Box<Held>),
+    Busy(Box<ChildInfo>),
     #[error("the guard has reached its limit of {limit} processes")]
     Full { limit: usize },
     #[error("the guard has no process for attempt {} of VM {}", .key.attempt, .key.vm)]
     Unknown {
-        key: Key,
+        key: ChildKey,
         /// Another attempt for the same VM, if the guard holds one.
-        instead: Option<Box<Held>>,
+        instead: Option<Box<ChildInfo>>,
     },
     #[error("VM {} is still running (pid {}): only exited processes can be collected", .0.key.vm, .0.pid)]
-    StillRunning(Box<Held>),
+    StillRunning(Box<ChildInfo>),
     #[error("the process could not {step}: {problem}")]
     Launch {
-        step: Step,
+        step: LaunchStep,
         errno: Option<i32>,
         problem: String,
     },
@@ -64,7 +64,7 @@ pub enum Refusal {
 /// The steps between a spawn order and the program's first instruction, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Step {
+pub enum LaunchStep {
     Start,
     ReadOrder,
     Session,
@@ -79,7 +79,7 @@ pub enum Step {
     Execute,
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for LaunchStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Start => "be started",

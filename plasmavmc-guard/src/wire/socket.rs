@@ -1,6 +1,6 @@
 //! Sends packets with descriptors on a SOCK_SEQPACKET socket, and connects its two ends.
 //!
-//! Only `receive_waiting` blocks. Otherwise, a socket that is not ready returns [`rustix::io::Errno::AGAIN`].
+//! Only `receive_blocking` blocks. Otherwise, a socket that is not ready returns [`rustix::io::Errno::AGAIN`].
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -21,13 +21,13 @@ pub const SOCKET_NAME: &str = "guard.sock";
 
 /// The result of a read.
 #[derive(Debug)]
-pub enum Received {
+pub enum ReceiveOutcome {
     Packet {
         bytes: Vec<u8>,
         descriptors: Vec<OwnedFd>,
     },
     /// Longer than [`MAX_PACKET_BYTES`], or with more descriptors than the limit. Only a part was received.
-    Cut,
+    Truncated,
     /// The other side closed the socket.
     Closed,
 }
@@ -38,12 +38,12 @@ pub fn pair() -> Result<(OwnedFd, OwnedFd)> {
 }
 
 /// Listens at [`SOCKET_NAME`] in the current directory, so that the directory's path may have any length.
-pub fn listen_here() -> Result<OwnedFd> {
+pub fn listen_in_cwd() -> Result<OwnedFd> {
     match rustix::fs::unlink(SOCKET_NAME) {
         Err(Errno::NOENT) | Ok(()) => {}
         Err(errno) => return Err(errno),
     }
-    let socket = unconnected()?;
+    let socket = new_socket()?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(SOCKET_NAME)?)?;
     rustix::net::listen(&socket, 128)?;
     Ok(socket)
@@ -58,12 +58,12 @@ pub fn connect(directory: &Path) -> Result<OwnedFd> {
         Mode::empty(),
     )?;
     let path = format!("/proc/self/fd/{}/{SOCKET_NAME}", directory.as_raw_fd());
-    let socket = unconnected()?;
+    let socket = new_socket()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(socket)
 }
 
-fn unconnected() -> Result<OwnedFd> {
+fn new_socket() -> Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
 }
@@ -81,18 +81,18 @@ pub fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> 
 }
 
 /// Reads the next packet, if there is one.
-pub fn receive(socket: impl AsFd) -> Result<Received> {
-    receive_flagged(socket, RecvFlags::DONTWAIT, MAX_DESCRIPTORS)
+pub fn receive(socket: impl AsFd) -> Result<ReceiveOutcome> {
+    receive_with_flags(socket, RecvFlags::DONTWAIT, MAX_DESCRIPTORS)
 }
 
 /// Waits for the next packet. Only for pairs whose two processes have nothing else to do.
-pub(crate) fn receive_waiting(socket: impl AsFd, most_descriptors: usize) -> Result<Received> {
-    receive_flagged(socket, RecvFlags::empty(), most_descriptors)
+pub(crate) fn receive_blocking(socket: impl AsFd, max_descriptors: usize) -> Result<ReceiveOutcome> {
+    receive_with_flags(socket, RecvFlags::empty(), max_descriptors)
 }
 
-fn receive_flagged(socket: impl AsFd, flags: RecvFlags, most_descriptors: usize) -> Result<Received> {
+fn receive_with_flags(socket: impl AsFd, flags: RecvFlags, max_descriptors: usize) -> Result<ReceiveOutcome> {
     let mut bytes = vec![0; MAX_PACKET_BYTES];
-    let mut space = vec![MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(most_descriptors))];
+    let mut space = vec![MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(max_descriptors))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let flags = flags | RecvFlags::CMSG_CLOEXEC;
     let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, flags)?;
@@ -102,11 +102,11 @@ fn receive_flagged(socket: impl AsFd, flags: RecvFlags, most_descriptors: usize)
     });
     let descriptors = descriptors.flatten().collect();
     if received.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
-        return Ok(Received::Cut);
+        return Ok(ReceiveOutcome::Truncated);
     }
     if received.bytes == 0 {
-        return Ok(Received::Closed);
+        return Ok(ReceiveOutcome::Closed);
     }
     bytes.truncate(received.bytes);
-    Ok(Received::Packet { bytes, descriptors })
+    Ok(ReceiveOutcome::Packet { bytes, descriptors })
 }

@@ -3,20 +3,20 @@ use uuid::Uuid;
 
 use super::*;
 
-fn key() -> Key {
-    Key {
+fn key() -> ChildKey {
+    ChildKey {
         vm: VmId::from_uuid(Uuid::from_u128(7)),
         attempt: AttemptId::from_uuid(Uuid::from_u128(8)),
     }
 }
 
-fn order() -> SpawnOrder {
-    let mut order = SpawnOrder::new(key(), "/bin/true", "/");
+fn order() -> SpawnRequest {
+    let mut order = SpawnRequest::new(key(), "/bin/true", "/");
     order.arguments = vec![format!("id={}", key().vm)];
     order
 }
 
-fn leased() -> SpawnOrder {
+fn leased() -> SpawnRequest {
     let mut order = order();
     order.death_signal = Some(DeathSignal::Stop);
     order.lease = Some(Lease {
@@ -29,20 +29,20 @@ fn leased() -> SpawnOrder {
 #[test]
 fn messages_come_back_as_they_were_sent() {
     let orders = [
-        Order::Status,
-        Order::List { after: Some(key().vm) },
-        Order::Spawn(Box::new(order())),
-        Order::Spawn(Box::new(leased())),
-        Order::Lease {
+        GuardRequest::Status,
+        GuardRequest::List { after: Some(key().vm) },
+        GuardRequest::Spawn(Box::new(order())),
+        GuardRequest::Spawn(Box::new(leased())),
+        GuardRequest::Lease {
             epoch: Epoch::FIRST,
             until_boottime_ms: 4000,
         },
-        Order::Thaw {
+        GuardRequest::Thaw {
             key: key(),
             epoch: Epoch::FIRST,
         },
-        Order::Upgrade { program: None },
-        Order::Stop { leave_running: true },
+        GuardRequest::Upgrade { program: None },
+        GuardRequest::Stop { leave_running: true },
     ];
     for order in orders {
         let sent = ToGuard { number: 3, order };
@@ -57,7 +57,7 @@ fn version_1_is_written_like_this() {
     let number = 5;
     let sent = encode(&ToGuard {
         number,
-        order: Order::Kill(key()),
+        order: GuardRequest::Kill(key()),
     });
     let expected = r#"{"v":1,"m":{"number":5,"order":{"kill":{"vm":"00000000-0000-0000-0000-000000000007","attempt":"00000000-0000-0000-0000-000000000008"}}}}"#;
     assert_eq!(String::from_utf8_lossy(&sent.expect("encodes")), expected);
@@ -68,21 +68,21 @@ fn version_1_is_written_like_this() {
 fn packets_without_leases_are_as_they_were() {
     let sent = encode(&order()).expect("encodes");
     assert!(!String::from_utf8_lossy(&sent).contains("lease"));
-    assert_eq!(decode::<SpawnOrder>(&sent).expect("decodes"), order());
+    assert_eq!(decode::<SpawnRequest>(&sent).expect("decodes"), order());
     let held = r#"{"key":{"vm":"00000000-0000-0000-0000-000000000007","attempt":"00000000-0000-0000-0000-000000000008"},"pid":5,"start_ticks":6,"phase":"running","notes":[]}"#;
-    let read: Held = serde_json::from_str(held).expect("decodes");
+    let read: ChildInfo = serde_json::from_str(held).expect("decodes");
     assert_eq!(
         (read.lease, serde_json::to_string(&read).expect("encodes")),
         (None, held.to_owned())
     );
     let status = r#"{"pid":5,"version":"0","upgrades":0,"last_upgrade_problem":null,"children":0,"clients":1,"memory_not_locked":null,"not_realtime":null,"stale":[]}"#;
-    let read: Status = serde_json::from_str(status).expect("decodes");
+    let read: GuardStatus = serde_json::from_str(status).expect("decodes");
     assert_eq!((read.lease, read.leased, read.frozen), (None, 0, 0));
 }
 
 #[test]
 fn leases_are_written_like_this() {
-    let written = serde_json::to_string(&Order::Lease {
+    let written = serde_json::to_string(&GuardRequest::Lease {
         epoch: Epoch::from_raw(2),
         until_boottime_ms: 4000,
     });
@@ -97,7 +97,7 @@ fn leases_are_written_like_this() {
 
 #[test]
 fn everything_wrong_with_a_lease_is_named() {
-    type Break = fn(&mut SpawnOrder);
+    type Break = fn(&mut SpawnRequest);
     let cases: [(Break, &str); 6] = [
         (|order| order.death_signal = None, "must be `stop`"),
         (|order| order.death_signal = Some(DeathSignal::Kill), "must be `stop`"),
@@ -118,14 +118,14 @@ fn everything_wrong_with_a_lease_is_named() {
     }
 }
 
-fn claims(order: &mut SpawnOrder) -> &mut Vec<String> {
+fn claims(order: &mut SpawnRequest) -> &mut Vec<String> {
     &mut order.lease.as_mut().expect("a lease").claims
 }
 
 #[test]
 fn another_version_is_told_from_garbage() {
     let other = decode::<ToGuard>(br#"{"v":2,"whatever":[1,2]}"#);
-    assert!(matches!(other, Err(DecodeError::Version { spoken: 2 })), "{other:?}");
+    assert!(matches!(other, Err(DecodeError::Version { received: 2 })), "{other:?}");
     for garbage in [
         &b""[..],
         b"\0\xff",
@@ -145,14 +145,14 @@ fn a_message_that_does_not_fit_is_refused_before_it_is_sent() {
     order.arguments.push("x".repeat(MAX_PACKET_BYTES));
     let refused = encode(&ToGuard {
         number: 1,
-        order: Order::Spawn(Box::new(order)),
+        order: GuardRequest::Spawn(Box::new(order)),
     });
     assert!(matches!(refused, Err(EncodeError::TooLong { .. })));
 }
 
 #[test]
 fn everything_wrong_with_an_order_is_named() {
-    type Break = fn(&mut SpawnOrder);
+    type Break = fn(&mut SpawnRequest);
     let cases: [(Break, &str); 13] = [
         (
             |order| order.program = "qemu".into(),
@@ -186,12 +186,12 @@ fn everything_wrong_with_an_order_is_named() {
         ),
         (|order| order.oom_score_adj = 1001, "oom_score_adj 1001"),
         (
-            |order| order.output = Output::File("a\0".into()),
+            |order| order.output = OutputTarget::File("a\0".into()),
             "contains a zero byte",
         ),
         (
             |order| {
-                order.owner = Some(Owner {
+                order.owner = Some(ProcessOwner {
                     uid: 1,
                     gid: 1,
                     groups: vec![u32::MAX],

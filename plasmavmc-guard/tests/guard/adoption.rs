@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{ExitReason, Phase, Refusal, Stale};
+use plasmavmc_guard::wire::{ChildPhase, ExitReason, GuardRefusal, StaleRecord};
 use rand::RngExt;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -27,7 +27,7 @@ async fn what_runs_is_adopted_and_what_was_known_is_kept() {
     assert_eq!(events.next().await, None, "the subscription ends with its guard");
     assert!(matches!(
         client.list().await,
-        Err(CallError::NotSent(_) | CallError::Unanswered)
+        Err(CallError::NotSent(_) | CallError::ConnectionLost)
     ));
 
     place.start_guard(&[]);
@@ -36,14 +36,14 @@ async fn what_runs_is_adopted_and_what_was_known_is_kept() {
     for held in client.list().await.expect("a list") {
         match held.key == ended.key {
             true => assert_eq!(held, ended),
-            false => assert_eq!(held.phase, Phase::Adopted),
+            false => assert_eq!(held.phase, ChildPhase::Adopted),
         }
     }
     let refused = client
         .spawn(runs.order.clone(), &[])
         .await
         .expect("the same attempt is the same child");
-    assert_eq!(refused.phase, Phase::Adopted);
+    assert_eq!(refused.phase, ChildPhase::Adopted);
     runs.exit(0);
     let (_, exit) = next_exit(&mut events).await;
     assert_eq!(exit.reason, ExitReason::Unknown { kill_ordered: false });
@@ -87,7 +87,7 @@ async fn a_record_that_fits_no_process_is_dropped_and_reported() {
         assert_eq!(client.list().await.expect("a list"), []);
         let stale = client.status().await.expect("a status").stale;
         assert!(
-            matches!(&stale[..], [Stale { reason, .. }] if reason.contains(expected)),
+            matches!(&stale[..], [StaleRecord { reason, .. }] if reason.contains(expected)),
             "{expected}: {stale:?}"
         );
         assert_eq!(place.records(), Vec::<String>::new());
@@ -194,7 +194,7 @@ async fn no_process_escapes_however_often_the_guard_is_killed() {
                 let mut said_to_run = Vec::new();
                 for (key, order) in orders {
                     let outcome = client.spawn(order, &[]).await;
-                    let refused = matches!(outcome, Err(CallError::Refused(Refusal::Launch { .. })));
+                    let refused = matches!(outcome, Err(CallError::Refused(GuardRefusal::Launch { .. })));
                     assert!(!refused, "{outcome:?}");
                     said_to_run.extend(outcome.is_ok().then_some(key));
                 }
@@ -257,7 +257,10 @@ async fn sigterm_does_not_orphan_what_runs() {
     place.signal_guard(Signal::TERM);
     let refused = client.stop(false).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::StillHolding { children: 1 }))),
+        matches!(
+            refused,
+            Err(CallError::Refused(GuardRefusal::StillHolding { children: 1 }))
+        ),
         "{refused:?}"
     );
     eventually("it says why", async || {
@@ -269,7 +272,7 @@ async fn sigterm_does_not_orphan_what_runs() {
     assert!(place.guard_ends().success());
     place.start_guard(&["--leave-running"]);
     let list = place.client().list().await.expect("a list");
-    assert_eq!(list[0].phase, Phase::Adopted);
+    assert_eq!(list[0].phase, ChildPhase::Adopted);
     place.signal_guard(Signal::TERM);
     assert!(place.guard_ends().success());
     assert_eq!(processes_naming(&child.key().vm.to_string()).len(), 1);

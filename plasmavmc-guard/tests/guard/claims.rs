@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use plasmavmc_guard::client::{Client, Events};
-use plasmavmc_guard::wire::{ExitReason, Held};
+use plasmavmc_guard::client::{Client, GuardEvents};
+use plasmavmc_guard::wire::{ChildInfo, ExitReason};
 use plasmavmc_types::Epoch;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -29,7 +29,7 @@ async fn lease_for_epoch(client: &Client, epoch: u64) {
 }
 
 /// A child that stands still after its lease.
-async fn frozen(client: &Client, child: &Obedient) -> Held {
+async fn frozen(client: &Client, child: &Obedient) -> ChildInfo {
     lease_for_epoch(client, 1).await;
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
     client.lease(Epoch::from_raw(2), 1).await.expect("leased");
@@ -83,7 +83,7 @@ async fn a_higher_claim_kills_what_is_frozen() {
     let client = place.client();
     let superseded = async || {
         let list = client.list().await.expect("a list");
-        matches!(&list[0].phase, plasmavmc_guard::wire::Phase::Exited(exit) if exit.reason == ExitReason::Superseded)
+        matches!(&list[0].phase, plasmavmc_guard::wire::ChildPhase::Exited(exit) if exit.reason == ExitReason::Superseded)
             .then_some(())
     };
     eventually("it is superseded", superseded).await;
@@ -173,7 +173,7 @@ fn readers(directory: &Path) -> Vec<Pid> {
 struct Caught {
     _place: Place,
     client: Client,
-    events: Events,
+    events: GuardEvents,
     directory: PathBuf,
     reader: Pid,
 }

@@ -4,8 +4,10 @@ use std::os::fd::OwnedFd;
 use std::process::Command;
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::socket::{self, Received};
-use plasmavmc_guard::wire::{self, Answer, ExitReason, MAX_PACKET_BYTES, Order, Refusal, ToClient, ToGuard};
+use plasmavmc_guard::wire::socket::{self, ReceiveOutcome};
+use plasmavmc_guard::wire::{
+    self, ExitReason, GuardRefusal, GuardRequest, GuardResponse, MAX_PACKET_BYTES, ToClient, ToGuard,
+};
 use rustix::io::Errno;
 
 use crate::place::{PROGRAM, Place, eventually, next_exit};
@@ -15,23 +17,23 @@ fn connect(place: &Place) -> OwnedFd {
     socket::connect(&place.directory()).expect("a guard that listens")
 }
 
-async fn received(socket: &OwnedFd) -> Received {
+async fn received(socket: &OwnedFd) -> ReceiveOutcome {
     eventually("a packet", async || match socket::receive(socket) {
         Err(Errno::AGAIN) => None,
-        Err(Errno::CONNRESET) => Some(Received::Closed),
+        Err(Errno::CONNRESET) => Some(ReceiveOutcome::Closed),
         other => Some(other.expect("a packet")),
     })
     .await
 }
 
-async fn refusal(socket: &OwnedFd) -> Refusal {
-    let Received::Packet { bytes, .. } = received(socket).await else {
+async fn refusal(socket: &OwnedFd) -> GuardRefusal {
+    let ReceiveOutcome::Packet { bytes, .. } = received(socket).await else {
         panic!("no packet");
     };
     match wire::decode(&bytes).expect("an answer") {
         ToClient::Answer {
             to: 0,
-            answer: Answer::Refused(refusal),
+            answer: GuardResponse::Refused(refusal),
         } => refusal,
         other => panic!("{other:?}"),
     }
@@ -56,12 +58,12 @@ async fn garbage_is_answered_once_and_hurts_nobody_else() {
         let stranger = connect(&place);
         socket::send(&stranger, packet, &[]).expect("sent");
         let refused = refusal(&stranger).await;
-        assert!(matches!(refused, Refusal::Unreadable { .. }), "{refused:?}");
-        assert!(matches!(received(&stranger).await, Received::Closed));
+        assert!(matches!(refused, GuardRefusal::Unreadable { .. }), "{refused:?}");
+        assert!(matches!(received(&stranger).await, ReceiveOutcome::Closed));
     }
     let stranger = connect(&place);
     socket::send(&stranger, &vec![b' '; MAX_PACKET_BYTES + 1], &[]).expect("sent");
-    assert!(matches!(refusal(&stranger).await, Refusal::Unreadable { .. }));
+    assert!(matches!(refusal(&stranger).await, GuardRefusal::Unreadable { .. }));
     assert_eq!(client.list().await.expect("a list"), [held]);
 }
 
@@ -74,7 +76,7 @@ async fn an_order_that_is_wrong_is_refused_and_its_connection_stands() {
     order.descriptors = vec![9];
     let refused = client.spawn(order, &[]).await;
     match refused {
-        Err(CallError::Refused(Refusal::Invalid { problems })) => assert_eq!(problems.len(), 2, "{problems:?}"),
+        Err(CallError::Refused(GuardRefusal::Invalid { problems })) => assert_eq!(problems.len(), 2, "{problems:?}"),
         other => panic!("{other:?}"),
     }
     client.status().await.expect("a status");
@@ -85,7 +87,7 @@ async fn more_clients_than_the_guard_serves_are_told_so() {
     let place = Place::with_guard();
     let mut served: Vec<OwnedFd> = (0..32).map(|_| connect(&place)).collect();
     let one_more = connect(&place);
-    assert_eq!(refusal(&one_more).await, Refusal::TooManyClients { limit: 32 });
+    assert_eq!(refusal(&one_more).await, GuardRefusal::TooManyClients { limit: 32 });
     // Room is made by whoever leaves.
     served.truncate(31);
     eventually("a place", async || place.client().status().await.ok()).await;
@@ -98,7 +100,7 @@ async fn a_client_that_reads_nothing_is_dropped_and_delays_nobody() {
     let sluggish = connect(&place);
     let packet = wire::encode(&ToGuard {
         number: 1,
-        order: Order::Status,
+        order: GuardRequest::Status,
     })
     .expect("encodes");
     let mut sent = 0;
@@ -159,7 +161,7 @@ async fn clients_that_die_in_the_middle_change_nothing() {
         let child = place.obedient();
         let packet = wire::encode(&ToGuard {
             number: 1,
-            order: Order::Spawn(Box::new(child.order.clone())),
+            order: GuardRequest::Spawn(Box::new(child.order.clone())),
         });
         let gone = connect(&place);
         socket::send(&gone, &packet.expect("encodes"), &[]).expect("sent");
@@ -173,11 +175,11 @@ async fn clients_that_die_in_the_middle_change_nothing() {
 }
 
 async fn child_runs(client: &plasmavmc_guard::client::Client, child: &crate::place::Obedient) {
-    use plasmavmc_guard::wire::Phase;
+    use plasmavmc_guard::wire::ChildPhase;
     eventually("the child of a client that is gone runs", async || {
         let held = client.list().await.expect("a list");
         held.into_iter()
-            .find(|held| held.key == child.key() && held.phase == Phase::Running)
+            .find(|held| held.key == child.key() && held.phase == ChildPhase::Running)
     })
     .await;
 }

@@ -1,7 +1,7 @@
 //! How an end is told, and by which name a child is known.
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{ExitReason, Key, Phase, Refusal};
+use plasmavmc_guard::wire::{ChildKey, ChildPhase, ExitReason, GuardRefusal};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::place::{Place, ends_soon, new_key, next_exit};
@@ -52,7 +52,7 @@ async fn an_order_for_another_attempt_hits_nothing() {
     let client = place.client();
     let child = place.obedient();
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
-    let other = Key {
+    let other = ChildKey {
         attempt: new_key().attempt,
         ..child.key()
     };
@@ -62,7 +62,7 @@ async fn an_order_for_another_attempt_hits_nothing() {
         client.pidfd(other).await.map(drop),
     ] {
         match outcome {
-            Err(CallError::Refused(Refusal::Unknown { key, instead })) => {
+            Err(CallError::Refused(GuardRefusal::Unknown { key, instead })) => {
                 assert_eq!((key, instead), (other, Some(Box::new(held.clone()))));
             }
             other => panic!("{other:?}"),
@@ -70,11 +70,11 @@ async fn an_order_for_another_attempt_hits_nothing() {
     }
     let refused = client.collect(child.key()).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::StillRunning(_)))),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::StillRunning(_)))),
         "{refused:?}"
     );
     let list = client.list().await.expect("a list");
-    assert_eq!((list.len(), &list[0].phase), (1, &Phase::Running));
+    assert_eq!((list.len(), &list[0].phase), (1, &ChildPhase::Running));
 }
 
 #[tokio::test]

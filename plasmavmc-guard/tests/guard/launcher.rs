@@ -4,15 +4,15 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 
-use plasmavmc_guard::wire::socket::{self, Received};
-use plasmavmc_guard::wire::{self, DeathSignal, SpawnOrder};
+use plasmavmc_guard::wire::socket::{self, ReceiveOutcome};
+use plasmavmc_guard::wire::{self, DeathSignal, SpawnRequest};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
 use crate::place::{PROGRAM, Place, eventually};
 
 /// A launcher that was given an order, and the guard's end of its socket.
-fn launcher(order: &SpawnOrder) -> (Child, OwnedFd) {
+fn launcher(order: &SpawnRequest) -> (Child, OwnedFd) {
     let (ours, theirs) = socket::pair().expect("a pair");
     let limit = json!({"soft": 1024, "hard": 4096});
     let assignment = json!({"prepare": {
@@ -34,9 +34,9 @@ async fn next_word(guard: &OwnedFd) -> Option<Value> {
         other => Some(other.expect("a packet")),
     });
     match received.await {
-        Received::Packet { bytes, .. } => Some(wire::decode(&bytes).expect("a message")),
-        Received::Closed => None,
-        Received::Cut => panic!("too long"),
+        ReceiveOutcome::Packet { bytes, .. } => Some(wire::decode(&bytes).expect("a message")),
+        ReceiveOutcome::Closed => None,
+        ReceiveOutcome::Truncated => panic!("too long"),
     }
 }
 

@@ -1,7 +1,9 @@
 //! The deadline: what stops at it, what goes on after it, and by whose word.
 
 use plasmavmc_guard::client::{CallError, Client};
-use plasmavmc_guard::wire::{Cgroup, Event, ExitReason, Held, HeldLease, Key, LeaseStatus, Refusal};
+use plasmavmc_guard::wire::{
+    Cgroup, ChildInfo, ChildKey, ChildLease, ExitReason, GuardEvent, GuardRefusal, LeaseStatus,
+};
 use plasmavmc_types::{Epoch, Incarnation};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -11,7 +13,7 @@ use crate::place::{Place, boottime_ms, eventually, next_event, next_exit, proces
 const EPOCH: Epoch = Epoch::FIRST;
 
 /// In the session whose lease the guard holds.
-pub async fn thaw(client: &Client, key: Key) -> Result<Held, CallError> {
+pub async fn thaw(client: &Client, key: ChildKey) -> Result<ChildInfo, CallError> {
     let lease = client.status().await?.lease;
     client.thaw(key, lease.map_or(EPOCH, |lease| lease.epoch)).await
 }
@@ -31,12 +33,12 @@ pub async fn is_going(pid: i32) {
     eventually("it goes on", async || (state(pid) != Some('T')).then_some(())).await;
 }
 
-fn frozen(held: &Held) -> Option<bool> {
+fn frozen(held: &ChildInfo) -> Option<bool> {
     held.lease.map(|lease| lease.frozen)
 }
 
 fn is_lease_over<T>(outcome: &Result<T, CallError>) -> bool {
-    matches!(outcome, Err(CallError::Refused(Refusal::LeaseOver { .. })))
+    matches!(outcome, Err(CallError::Refused(GuardRefusal::LeaseOver { .. })))
 }
 
 #[tokio::test]
@@ -58,11 +60,11 @@ async fn at_the_deadline_what_is_leased_stops_and_nothing_else() {
     assert_eq!(status.lease, Some(lease));
     leased.beats_at(until_ms - 300).await;
 
-    let Event::Frozen(told) = next_event(&mut events).await else {
+    let GuardEvent::Frozen(told) = next_event(&mut events).await else {
         panic!("another event");
     };
     assert!(boottime_ms() >= until_ms, "it was frozen before its time");
-    let lease = HeldLease {
+    let lease = ChildLease {
         incarnation: Incarnation::FIRST,
         frozen: true,
     };
@@ -99,7 +101,7 @@ async fn a_lease_moves_the_deadline_on_and_an_earlier_session_cannot() {
     client.lease(second, boottime_ms() + 60_000).await.expect("leased");
     let refused = client.lease(EPOCH, boottime_ms() + 90_000).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::StaleEpoch { held })) if held == second),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::StaleEpoch { held })) if held == second),
         "{refused:?}"
     );
     thaw(&client, held.key).await.expect("thawed");
@@ -110,7 +112,7 @@ async fn a_lease_moves_the_deadline_on_and_an_earlier_session_cannot() {
     // Nobody means an hour, or another clock.
     let refused = client.lease(Epoch::from_raw(4), u64::MAX).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::Invalid { .. }))),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::Invalid { .. }))),
         "{refused:?}"
     );
 }
@@ -123,7 +125,7 @@ async fn only_a_thaw_with_the_deadline_ahead_lets_it_go_on() {
     // Nothing leased begins without a lease.
     let refused = client.spawn(child.order.clone(), &[]).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::NoLease))),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::NoLease))),
         "{refused:?}"
     );
     assert_eq!(processes_naming(&child.order.key.vm.to_string()), []);
@@ -175,7 +177,7 @@ async fn a_hundred_freeze_at_once() {
     client.lease(Epoch::from_raw(2), until_ms).await.expect("leased");
     for _ in 0..100 {
         let event = next_event(&mut events).await;
-        assert!(matches!(event, Event::Frozen(_)), "{event:?}");
+        assert!(matches!(event, GuardEvent::Frozen(_)), "{event:?}");
     }
     // One that was waiting for its turn takes the signal before it executes anything, when its turn comes.
     for pid in pids {
@@ -260,7 +262,7 @@ async fn an_order_to_thaw_of_an_earlier_session_comes_too_late() {
     client.lease(later, boottime_ms() + 60_000).await.expect("leased");
     let late = client.thaw(held.key, Epoch::from_raw(2)).await;
     assert!(
-        matches!(late, Err(CallError::Refused(Refusal::StaleEpoch { held })) if held == later),
+        matches!(late, Err(CallError::Refused(GuardRefusal::StaleEpoch { held })) if held == later),
         "{late:?}"
     );
     assert_eq!(state(held.pid), Some('T'));

@@ -1,7 +1,7 @@
 //! What is leased, when its guard dies or becomes another program.
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{Cgroup, Event, ExitReason, Phase, Refusal};
+use plasmavmc_guard::wire::{Cgroup, ChildPhase, ExitReason, GuardEvent, GuardRefusal};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -35,10 +35,10 @@ async fn a_guards_death_stops_what_is_leased_and_the_next_one_keeps_it_so() {
     let list = client.list().await.expect("a list");
     let adopted = list.iter().find(|child| child.key == held.key).expect("it is held");
     let lease = adopted.lease.expect("it is leased");
-    assert_eq!((&adopted.phase, lease.frozen), (&Phase::Adopted, true));
+    assert_eq!((&adopted.phase, lease.frozen), (&ChildPhase::Adopted, true));
     let refused = thaw(&client, held.key).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::NoLease))),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::NoLease))),
         "{refused:?}"
     );
     other.exit(0);
@@ -51,7 +51,7 @@ async fn a_guards_death_stops_what_is_leased_and_the_next_one_keeps_it_so() {
     // The deadline holds for what was adopted, too.
     let event = next_event(&mut events).await;
     assert!(
-        matches!(&event, Event::Frozen(frozen) if frozen.key == held.key),
+        matches!(&event, GuardEvent::Frozen(frozen) if frozen.key == held.key),
         "{event:?}"
     );
     is_stopped(held.pid).await;
@@ -100,7 +100,7 @@ async fn a_new_program_keeps_the_deadline_and_what_is_frozen() {
     assert_eq!(client.status().await.expect("a status").lease, before);
     child.beats_at(boottime_ms()).await;
     let event = next_event(&mut events).await;
-    assert!(matches!(event, Event::Frozen(_)), "{event:?}");
+    assert!(matches!(event, GuardEvent::Frozen(_)), "{event:?}");
     let now_ms = boottime_ms();
     assert!(now_ms >= until_ms, "it stopped {} ms too early", until_ms - now_ms);
     is_stopped(held.pid).await;
@@ -151,7 +151,9 @@ async fn an_upgrade_that_has_to_wait_gives_way_to_the_lease() {
     // What waited in the sockets meanwhile is served in time.
     lease_for(&client, 60_000).await;
     match refused {
-        Err(CallError::Refused(Refusal::NotUpgraded { problem })) => assert!(problem.contains("lease"), "{problem}"),
+        Err(CallError::Refused(GuardRefusal::NotUpgraded { problem })) => {
+            assert!(problem.contains("lease"), "{problem}")
+        }
         other => panic!("{other:?}"),
     }
     child.beats_at(until_ms + 200).await;

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{Lease, Refusal};
+use plasmavmc_guard::wire::{GuardRefusal, Lease};
 use plasmavmc_types::{Epoch, Incarnation};
 
 use crate::leases::{is_going, is_stopped, lease_for, thaw};
@@ -36,7 +36,7 @@ async fn a_child_that_runs_is_held_by_the_deadline_from_then_on_until_it_is_let_
     // What could not be held is not taken up.
     let refused = client.set_lease(held.key, lease(), 5).await;
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::NoLease))),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::NoLease))),
         "{refused:?}"
     );
 

@@ -14,5 +14,5 @@ mod punctual;
 mod qemu;
 mod scale;
 mod spawning;
-mod starting;
+mod startup;
 mod upgrading;

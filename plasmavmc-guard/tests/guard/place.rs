@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use plasmavmc_guard::client::{Client, Events};
-use plasmavmc_guard::wire::{DeathSignal, Event, Exit, Held, Key, Lease, Phase, SpawnOrder};
+use plasmavmc_guard::client::{Client, GuardEvents};
+use plasmavmc_guard::wire::{ChildExit, ChildInfo, ChildKey, ChildPhase, DeathSignal, GuardEvent, Lease, SpawnRequest};
 use plasmavmc_types::{AttemptId, Incarnation, VmId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -127,7 +127,7 @@ impl Place {
             0,
         )
         .expect("a named pipe");
-        let mut order = SpawnOrder::new(key, "/bin/sh", self.path().to_str().expect("a plain path"));
+        let mut order = SpawnRequest::new(key, "/bin/sh", self.path().to_str().expect("a plain path"));
         let script = r#"read code < "$0"; exit $code"#;
         order.arguments = vec!["-c".to_owned(), script.to_owned(), pipe.display().to_string()];
         Obedient { order, pipe }
@@ -150,9 +150,9 @@ impl Place {
     }
 
     /// An order for a shell that runs a script; `$0` is the VM's id.
-    pub fn script(&self, script: &str) -> SpawnOrder {
+    pub fn script(&self, script: &str) -> SpawnRequest {
         let key = new_key();
-        let mut order = SpawnOrder::new(key, "/bin/sh", self.path().to_str().expect("a plain path"));
+        let mut order = SpawnRequest::new(key, "/bin/sh", self.path().to_str().expect("a plain path"));
         order.arguments = vec!["-c".to_owned(), script.to_owned(), key.vm.to_string()];
         order.environment.insert("PATH".to_owned(), "/usr/bin:/bin".to_owned());
         order
@@ -198,7 +198,7 @@ pub fn processes_naming(text: &str) -> Vec<Pid> {
     .collect()
 }
 
-fn lease(order: &mut SpawnOrder, incarnation: u64, claims: &[&Path]) {
+fn lease(order: &mut SpawnRequest, incarnation: u64, claims: &[&Path]) {
     order.death_signal = Some(DeathSignal::Stop);
     order.lease = Some(Lease {
         incarnation: Incarnation::from_raw(incarnation),
@@ -207,7 +207,7 @@ fn lease(order: &mut SpawnOrder, incarnation: u64, claims: &[&Path]) {
 }
 
 pub struct Beating {
-    pub order: SpawnOrder,
+    pub order: SpawnRequest,
     beats: PathBuf,
 }
 
@@ -227,12 +227,12 @@ impl Beating {
 }
 
 pub struct Obedient {
-    pub order: SpawnOrder,
+    pub order: SpawnRequest,
     pipe: PathBuf,
 }
 
 impl Obedient {
-    pub fn key(&self) -> Key {
+    pub fn key(&self) -> ChildKey {
         self.order.key
     }
 
@@ -263,8 +263,8 @@ fn bytes_in(pipe: &File) -> u64 {
     rustix::io::ioctl_fionread(pipe).expect("what is in a pipe")
 }
 
-pub fn new_key() -> Key {
-    Key {
+pub fn new_key() -> ChildKey {
+    ChildKey {
         vm: VmId::from_uuid(Uuid::new_v4()),
         attempt: AttemptId::from_uuid(Uuid::new_v4()),
     }
@@ -283,20 +283,20 @@ pub fn ends_soon(pidfd: &OwnedFd) -> bool {
 }
 
 /// The next exit that is told of.
-pub async fn next_exit(events: &mut Events) -> (Held, Exit) {
+pub async fn next_exit(events: &mut GuardEvents) -> (ChildInfo, ChildExit) {
     let held = loop {
         match next_event(events).await {
-            Event::Exited(held) => break held,
-            Event::Frozen(_) => {}
+            GuardEvent::Exited(held) => break held,
+            GuardEvent::Frozen(_) => {}
         }
     };
-    let Phase::Exited(exit) = held.phase.clone() else {
+    let ChildPhase::Exited(exit) = held.phase.clone() else {
         panic!("an exit is told of a child that runs: {held:?}");
     };
     (held, exit)
 }
 
-pub async fn next_event(events: &mut Events) -> Event {
+pub async fn next_event(events: &mut GuardEvents) -> GuardEvent {
     let event = timeout(SOON, events.next()).await.expect("an event in time");
     event.expect("a subscription")
 }

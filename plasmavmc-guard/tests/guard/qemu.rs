@@ -1,6 +1,6 @@
 //! The process it is all about: a QEMU that is started paused, killed, and outlives its guard.
 
-use plasmavmc_guard::wire::{ExitReason, Output, Phase, SpawnOrder};
+use plasmavmc_guard::wire::{ChildPhase, ExitReason, OutputTarget, SpawnRequest};
 
 use crate::place::{Place, eventually, new_key, next_exit};
 
@@ -14,7 +14,7 @@ async fn a_paused_qemu_outlives_its_guard_and_dies_on_order() {
     let mut place = Place::with_guard();
     let client = place.client();
     let key = new_key();
-    let mut order = SpawnOrder::new(key, QEMU, place.path().to_str().expect("a plain path"));
+    let mut order = SpawnRequest::new(key, QEMU, place.path().to_str().expect("a plain path"));
     let arguments = format!(
         "-name guest={0} -uuid {0} -S -nodefaults -display none -machine q35,accel=tcg -m 32",
         key.vm
@@ -23,7 +23,7 @@ async fn a_paused_qemu_outlives_its_guard_and_dies_on_order() {
     order
         .arguments
         .extend(["-qmp", "unix:qmp.sock,server=on,wait=off"].map(str::to_owned));
-    order.output = Output::File("qemu.log".to_owned());
+    order.output = OutputTarget::File("qemu.log".to_owned());
     let held = client.spawn(order.clone(), &[]).await.expect("spawned");
     let listens = async || std::os::unix::net::UnixStream::connect(place.path().join("qmp.sock")).ok();
     eventually("QMP", listens).await;
@@ -33,7 +33,7 @@ async fn a_paused_qemu_outlives_its_guard_and_dies_on_order() {
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let adopted = client.list().await.expect("a list");
-    assert_eq!((adopted[0].pid, &adopted[0].phase), (held.pid, &Phase::Adopted));
+    assert_eq!((adopted[0].pid, &adopted[0].phase), (held.pid, &ChildPhase::Adopted));
     assert!(std::os::unix::net::UnixStream::connect(place.path().join("qmp.sock")).is_ok());
     client.kill(key).await.expect("killed");
     assert_eq!(

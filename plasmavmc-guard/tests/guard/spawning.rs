@@ -7,7 +7,9 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, symlink};
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{Cgroup, DeathSignal, ExitReason, Output, Owner, Phase, Refusal, SpawnOrder, Step};
+use plasmavmc_guard::wire::{
+    Cgroup, ChildPhase, DeathSignal, ExitReason, GuardRefusal, LaunchStep, OutputTarget, ProcessOwner, SpawnRequest,
+};
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 
@@ -15,10 +17,10 @@ use crate::cgroups::{TestCgroup, writable_cgroup};
 use crate::place::{Place, next_exit, processes_naming};
 
 /// Runs a script to its end; returns its exit reason and what it wrote.
-async fn run(place: &Place, mut order: SpawnOrder) -> (ExitReason, String) {
+async fn run(place: &Place, mut order: SpawnRequest) -> (ExitReason, String) {
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
-    order.output = Output::File("out".to_owned());
+    order.output = OutputTarget::File("out".to_owned());
     let held = client.spawn(order, &[]).await.expect("spawned");
     let (exited, exit) = next_exit(&mut events).await;
     assert_eq!(exited.key, held.key);
@@ -100,7 +102,7 @@ async fn descriptors_arrive_under_their_numbers_and_a_lock_lasts_as_long_as_the_
     let mut order = child.order.clone();
     order.arguments[1] = format!("echo through >&7; echo log; {}", order.arguments[1]);
     order.descriptors = vec![200, 7];
-    order.output = Output::Passed;
+    order.output = OutputTarget::Passed;
     let (mut from_seven, seven) = std::io::pipe().expect("a pipe");
     let (mut from_log, log) = std::io::pipe().expect("a pipe");
     let lock = fs::File::create(place.path().join("lock")).expect("a file");
@@ -130,38 +132,50 @@ async fn descriptors_arrive_under_their_numbers_and_a_lock_lasts_as_long_as_the_
 
 #[tokio::test]
 async fn a_launch_that_fails_says_where_and_leaves_nothing() {
-    type Break = fn(&Place, &mut SpawnOrder);
-    let cases: [(Break, Step, Option<i32>); 8] = [
-        (|_, order| order.program = "/no/such".into(), Step::Execute, Some(2)),
-        (|_, order| order.program = "/etc/passwd".into(), Step::Execute, Some(13)),
+    type Break = fn(&Place, &mut SpawnRequest);
+    let cases: [(Break, LaunchStep, Option<i32>); 8] = [
+        (
+            |_, order| order.program = "/no/such".into(),
+            LaunchStep::Execute,
+            Some(2),
+        ),
+        (
+            |_, order| order.program = "/etc/passwd".into(),
+            LaunchStep::Execute,
+            Some(13),
+        ),
         (
             |_, order| order.working_directory = "/no/such".into(),
-            Step::WorkingDirectory,
+            LaunchStep::WorkingDirectory,
             Some(2),
         ),
         (
             |place, order| {
                 symlink("/etc/passwd", place.path().join("link")).expect("a link");
-                order.output = Output::File("link".into());
+                order.output = OutputTarget::File("link".into());
             },
-            Step::Output,
+            LaunchStep::Output,
             Some(40),
         ),
         (
             |place, order| {
                 fs::write(place.path().join("one"), "").expect("a file");
                 fs::hard_link(place.path().join("one"), place.path().join("two")).expect("a second name");
-                order.output = Output::File("one".into());
+                order.output = OutputTarget::File("one".into());
             },
-            Step::Output,
+            LaunchStep::Output,
             None,
         ),
         (
-            |_, order| order.output = Output::File("/dev/zero".into()),
-            Step::Output,
+            |_, order| order.output = OutputTarget::File("/dev/zero".into()),
+            LaunchStep::Output,
             None,
         ),
-        (|_, order| order.open_files = Some(u64::MAX - 1), Step::Limits, Some(1)),
+        (
+            |_, order| order.open_files = Some(u64::MAX - 1),
+            LaunchStep::Limits,
+            Some(1),
+        ),
         (
             |place, order| {
                 let directory = place.path().join("plain").display().to_string();
@@ -172,7 +186,7 @@ async fn a_launch_that_fails_says_where_and_leaves_nothing() {
                     memory_max,
                 });
             },
-            Step::Cgroup,
+            LaunchStep::Cgroup,
             None,
         ),
     ];
@@ -183,7 +197,7 @@ async fn a_launch_that_fails_says_where_and_leaves_nothing() {
         break_it(&place, &mut order);
         let vm = order.key.vm.to_string();
         match client.spawn(order, &[]).await {
-            Err(CallError::Refused(Refusal::Launch { step, errno, .. })) => {
+            Err(CallError::Refused(GuardRefusal::Launch { step, errno, .. })) => {
                 assert_eq!((step, errno), (expected_step, expected_errno));
             }
             other => panic!("{expected_step:?}: {other:?}"),
@@ -206,7 +220,7 @@ async fn a_vm_is_held_once_and_a_repeated_order_starts_nothing() {
     );
     let first = first.expect("spawned");
     assert!(
-        matches!(&second, Err(CallError::Refused(Refusal::Busy(held))) if held.key == first.key),
+        matches!(&second, Err(CallError::Refused(GuardRefusal::Busy(held))) if held.key == first.key),
         "{second:?}"
     );
     let repeated = client.spawn(child.order.clone(), &[]).await.expect("the same child");
@@ -215,7 +229,7 @@ async fn a_vm_is_held_once_and_a_repeated_order_starts_nothing() {
     other.key.attempt = crate::place::new_key().attempt;
     let refused = client.spawn(other.clone(), &[]).await;
     assert!(
-        matches!(&refused, Err(CallError::Refused(Refusal::Busy(held))) if held.pid == first.pid),
+        matches!(&refused, Err(CallError::Refused(GuardRefusal::Busy(held))) if held.pid == first.pid),
         "{refused:?}"
     );
     // Not even after its exit: how it ended is not known to anybody yet.
@@ -224,7 +238,7 @@ async fn a_vm_is_held_once_and_a_repeated_order_starts_nothing() {
     next_exit(&mut events).await;
     let refused = client.spawn(other.clone(), &[]).await;
     assert!(
-        matches!(&refused, Err(CallError::Refused(Refusal::Busy(held))) if held.phase.is_exited()),
+        matches!(&refused, Err(CallError::Refused(GuardRefusal::Busy(held))) if held.phase.is_exited()),
         "{refused:?}"
     );
     client.collect(child.key()).await.expect("collected");
@@ -242,7 +256,7 @@ async fn an_unprivileged_child_is_stopped_when_its_guard_dies() {
     let child = place.obedient();
     let mut order = child.order.clone();
     order.working_directory = "/".to_owned();
-    order.owner = Some(Owner {
+    order.owner = Some(ProcessOwner {
         uid: 65534,
         gid: 65534,
         groups: vec![],
@@ -266,7 +280,7 @@ async fn an_unprivileged_child_is_stopped_when_its_guard_dies() {
     crate::place::eventually("it is stopped", async || (state() == Some(b'T')).then_some(())).await;
     place.start_guard(&[]);
     let list = place.client().list().await.expect("a list");
-    assert_eq!((list[0].pid, &list[0].phase), (held.pid, &Phase::Adopted));
+    assert_eq!((list[0].pid, &list[0].phase), (held.pid, &ChildPhase::Adopted));
 }
 
 #[tokio::test]
@@ -317,7 +331,7 @@ async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
     });
     crate::place::eventually("it is under way", async || {
         let list = client.list().await.expect("a list");
-        list.into_iter().find(|held| held.phase == Phase::Preparing)
+        list.into_iter().find(|held| held.phase == ChildPhase::Preparing)
     })
     .await;
     let mut others = 0;
@@ -329,7 +343,7 @@ async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
     }
     let refused = hanging.await.expect("it ends");
     assert!(
-        matches!(refused, Err(CallError::Refused(Refusal::LaunchTimeout { .. }))),
+        matches!(refused, Err(CallError::Refused(GuardRefusal::LaunchTimeout { .. }))),
         "{refused:?}"
     );
     assert!(others > 50, "only {others} others were served meanwhile");

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use plasmavmc_guard::client::CallError;
-use plasmavmc_guard::wire::{ExitReason, Phase, Refusal};
+use plasmavmc_guard::wire::{ChildPhase, ExitReason, GuardRefusal};
 use rustix::process::Signal;
 
 use crate::place::{PROGRAM, Place, eventually, next_exit};
@@ -68,7 +68,7 @@ async fn what_cannot_take_over_is_refused_and_the_guard_goes_on() {
     let mut events = client.subscribe().await.expect("a subscription");
     for (program, expected) in programs {
         match client.upgrade(Some(program)).await {
-            Err(CallError::Refused(Refusal::NotUpgraded { problem })) => {
+            Err(CallError::Refused(GuardRefusal::NotUpgraded { problem })) => {
                 assert!(problem.contains(expected), "{problem}");
             }
             other => panic!("{expected}: {other:?}"),
@@ -106,7 +106,7 @@ async fn an_upgrade_under_load_loses_no_child_no_answer_and_no_exit() {
         for children in children.chunks(6) {
             let spawned = children.iter().map(|child| client.spawn(child.order.clone(), &[]));
             for held in join_all(spawned).await {
-                assert_eq!(held.expect("spawned").phase, Phase::Running);
+                assert_eq!(held.expect("spawned").phase, ChildPhase::Running);
             }
         }
     };

@@ -24,24 +24,24 @@ use plasmavmc_types::{BootId, HostId, Incarnation, InstanceNonce, VmId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::instance::Instance;
+use super::instance::HostInstance;
 
 /// Number of older claims to keep, for people who investigate what happened.
-const KEPT: usize = 3;
+const MAX_OLD_CLAIMS: usize = 3;
 const MAX_CLAIM_BYTES: u64 = 4096;
 /// Suffix of an incomplete claim: `7.<unique>.new`. Readers do not parse it as a number.
-const UNFINISHED: &str = "new";
+const TEMP_SUFFIX: &str = "new";
 
 /// The host and the instance that create the claims.
 #[derive(Debug)]
 pub struct Claimant {
     pub host: HostId,
-    pub instance: Instance,
+    pub instance: HostInstance,
 }
 
 /// Content of a claim file. Later versions may add fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Claim {
+struct ClaimFile {
     host: HostId,
     instance: InstanceNonce,
     boot_id: BootId,
@@ -69,10 +69,10 @@ pub enum ClaimError {
          assigned twice. Make sure that the VM is not running there, then remove that file",
         path.display()
     )]
-    Anothers { path: PathBuf, holder: String },
-    #[error("cannot {what} {}", path.display())]
+    HeldByOther { path: PathBuf, holder: String },
+    #[error("cannot {action} {}", path.display())]
     Io {
-        what: &'static str,
+        action: &'static str,
         path: PathBuf,
         source: io::Error,
     },
@@ -81,7 +81,7 @@ pub enum ClaimError {
 impl ClaimError {
     /// Whether a retry with nothing changed would fail in the same way.
     pub fn is_final(&self) -> bool {
-        matches!(self, Self::Anothers { .. })
+        matches!(self, Self::HeldByOther { .. })
     }
 }
 
@@ -90,12 +90,12 @@ pub fn directories(pools: &[PathBuf], vm: VmId) -> Result<Vec<String>, ClaimErro
     // Two pools may be the same directory.
     let mut directories = BTreeSet::new();
     for pool in pools {
-        let pool = fs::canonicalize(pool).map_err(failed("find", pool))?;
-        directories.insert(directory_of(&pool, vm));
+        let pool = fs::canonicalize(pool).map_err(io_error("find", pool))?;
+        directories.insert(claims_dir(&pool, vm));
     }
     let text = |directory: PathBuf| {
         let text = directory.to_str().map(str::to_owned);
-        text.ok_or_else(|| failed("name", &directory)(io::ErrorKind::InvalidFilename.into()))
+        text.ok_or_else(|| io_error("name", &directory)(io::ErrorKind::InvalidFilename.into()))
     };
     directories.into_iter().map(text).collect()
 }
@@ -114,45 +114,45 @@ impl Claimant {
     fn claim_in(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
         match fs::create_dir(directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(failed("create", directory)(error));
+                return Err(io_error("create", directory)(error));
             }
             // Syncs an existing directory too: the process that created it may have crashed before its sync.
             _ => sync(directory.parent().unwrap_or(Path::new("/")))?,
         }
-        refuse_below(directory, own)?;
+        check_not_superseded(directory, own)?;
         let path = directory.join(own.to_string());
-        let is_made = self.make(directory, &path, own)?;
+        let is_made = self.create_claim(directory, &path, own)?;
         sync(directory)?;
         if !is_made {
-            self.recognise(&path)?;
+            self.check_ownership(&path)?;
         }
         // Another host may have created a higher claim meanwhile.
-        refuse_below(directory, own)?;
-        tidy(directory, own);
+        check_not_superseded(directory, own)?;
+        prune(directory, own);
         Ok(())
     }
 
     /// Returns whether this call created the claim. If not, there already was one.
-    fn make(&self, directory: &Path, path: &Path, own: Incarnation) -> Result<bool, ClaimError> {
-        let claim = Claim {
+    fn create_claim(&self, directory: &Path, path: &Path, own: Incarnation) -> Result<bool, ClaimError> {
+        let claim = ClaimFile {
             host: self.host,
             instance: self.instance.life.nonce,
             boot_id: self.instance.life.boot_id,
         };
-        let unfinished = directory.join(format!("{own}.{}.{UNFINISHED}", Uuid::new_v4()));
+        let unfinished = directory.join(format!("{own}.{}.{TEMP_SUFFIX}", Uuid::new_v4()));
         let write = || -> io::Result<()> {
             let mut file = OpenOptions::new().write(true).create_new(true).open(&unfinished)?;
             file.write_all(&serde_json::to_vec(&claim)?)?;
             file.sync_all()
         };
         let linked = match write() {
-            Err(source) => Err(failed("write", &unfinished)(source)),
+            Err(source) => Err(io_error("write", &unfinished)(source)),
             Ok(()) => match fs::hard_link(&unfinished, path) {
                 Ok(()) => Ok(true),
                 // The claim exists, or a storage server answered a repeated request. The caller checks its content
                 // either way.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-                Err(source) => Err(failed("create", path)(source)),
+                Err(source) => Err(io_error("create", path)(source)),
             },
         };
         // If this fails, `tidy` removes the file later.
@@ -161,31 +161,31 @@ impl Claimant {
     }
 
     /// Checks that an existing claim is ours: from this instance, or from an earlier boot of this machine.
-    fn recognise(&self, path: &Path) -> Result<(), ClaimError> {
+    fn check_ownership(&self, path: &Path) -> Result<(), ClaimError> {
         let mut bytes = Vec::new();
-        let file = File::open(path).map_err(failed("open", path))?;
+        let file = File::open(path).map_err(io_error("open", path))?;
         file.take(MAX_CLAIM_BYTES)
             .read_to_end(&mut bytes)
-            .map_err(failed("read", path))?;
-        let anothers = |holder: String| {
+            .map_err(io_error("read", path))?;
+        let held_by_other = |holder: String| {
             let path = path.to_owned();
-            Err(ClaimError::Anothers { path, holder })
+            Err(ClaimError::HeldByOther { path, holder })
         };
-        let Ok(claim) = serde_json::from_slice::<Claim>(&bytes) else {
-            return anothers("an unknown host (the file is unreadable)".to_owned());
+        let Ok(claim) = serde_json::from_slice::<ClaimFile>(&bytes) else {
+            return held_by_other("an unknown host (the file is unreadable)".to_owned());
         };
         let life = &self.instance.life;
-        let is_this_life = claim.instance == life.nonce && claim.boot_id == life.boot_id;
-        if claim.host == self.host && (is_this_life || self.instance.outlived(claim.instance, claim.boot_id)) {
+        let is_this_boot = claim.instance == life.nonce && claim.boot_id == life.boot_id;
+        if claim.host == self.host && (is_this_boot || self.instance.supersedes(claim.instance, claim.boot_id)) {
             return Ok(());
         }
-        anothers(format!("host {}, instance {}", claim.host, claim.instance))
+        held_by_other(format!("host {}, instance {}", claim.host, claim.instance))
     }
 }
 
 /// Removes the claims of a deleted VM. May hang with the pool's storage.
-pub fn forget(pool: &Path, vm: VmId) -> io::Result<()> {
-    match fs::remove_dir_all(directory_of(pool, vm)) {
+pub fn remove_all(pool: &Path, vm: VmId) -> io::Result<()> {
+    match fs::remove_dir_all(claims_dir(pool, vm)) {
         // Every host of the cluster does this, so the directory may be gone already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -193,12 +193,14 @@ pub fn forget(pool: &Path, vm: VmId) -> io::Result<()> {
 }
 
 /// No volume has such a name, because a [`plasmavmc_types::ShortName`] contains no dot.
-fn directory_of(pool: &Path, vm: VmId) -> PathBuf {
+fn claims_dir(pool: &Path, vm: VmId) -> PathBuf {
     pool.join(format!("{vm}.claims"))
 }
 
-fn refuse_below(directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
-    let highest = numbers(directory).map_err(failed("list", directory))?.pop_last();
+fn check_not_superseded(directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
+    let highest = claimed_incarnations(directory)
+        .map_err(io_error("list", directory))?
+        .pop_last();
     match highest.map(Incarnation::from_raw).filter(|highest| *highest > own) {
         Some(higher) => Err(ClaimError::Superseded {
             directory: directory.to_owned(),
@@ -210,7 +212,7 @@ fn refuse_below(directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
 }
 
 /// The numbers of all claims, parsed in the same way as by the guard.
-fn numbers(directory: &Path) -> io::Result<BTreeSet<u64>> {
+fn claimed_incarnations(directory: &Path) -> io::Result<BTreeSet<u64>> {
     let mut numbers = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -225,10 +227,12 @@ fn numbers(directory: &Path) -> io::Result<BTreeSet<u64>> {
 
 /// Removes old claims, and incomplete files that crashes left behind. Our own claim exists by now, so no incomplete
 /// file up to its number can still become a valid claim. Files that cannot be removed do no harm.
-fn tidy(directory: &Path, own: Incarnation) {
-    let Ok(mut below) = numbers(directory) else { return };
+fn prune(directory: &Path, own: Incarnation) {
+    let Ok(mut below) = claimed_incarnations(directory) else {
+        return;
+    };
     below.retain(|number| *number < own.get());
-    let surplus = below.len().saturating_sub(KEPT);
+    let surplus = below.len().saturating_sub(MAX_OLD_CLAIMS);
     let old = below
         .iter()
         .take(surplus)
@@ -236,7 +240,7 @@ fn tidy(directory: &Path, own: Incarnation) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let unfinished = entries.filter(|entry| {
         let name = entry.file_name();
-        let number = name.to_str().and_then(unfinished_number);
+        let number = name.to_str().and_then(temp_file_incarnation);
         number.is_some_and(|number| number <= own.get())
     });
     for path in old.chain(unfinished.map(|entry| entry.path())) {
@@ -246,19 +250,19 @@ fn tidy(directory: &Path, own: Incarnation) {
     }
 }
 
-fn unfinished_number(name: &str) -> Option<u64> {
+fn temp_file_incarnation(name: &str) -> Option<u64> {
     let (number, rest) = name.split_once('.')?;
-    rest.ends_with(UNFINISHED).then(|| parse(number))?
+    rest.ends_with(TEMP_SUFFIX).then(|| parse(number))?
 }
 
 fn sync(directory: &Path) -> Result<(), ClaimError> {
     let synced = File::open(directory).and_then(|open| open.sync_all());
-    synced.map_err(failed("sync", directory))
+    synced.map_err(io_error("sync", directory))
 }
 
-fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClaimError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClaimError {
     let path = path.to_owned();
-    move |source| ClaimError::Io { what, path, source }
+    move |source| ClaimError::Io { action, path, source }
 }
 
 #[cfg(test)]

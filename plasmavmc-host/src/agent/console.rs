@@ -1,7 +1,7 @@
 //! The serial consoles of the VMs on this host, for clients that read or type, their screens, and what their guests
 //! report.
 //!
-//! A slow reader delays nobody: each reader has its own position in the scroll-back buffer, and [`Watched::Missed`]
+//! A slow reader delays nobody: each reader has its own position in the scroll-back buffer, and [`ConsoleChunk::Missed`]
 //! reports how much output it missed.
 //!
 //! Must never: keep a console open that its machine has released.
@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use plasmavmc_disks::context::Machines;
-use plasmavmc_kvm::channel::{SendError, SocketError, Watched, Watcher};
-use plasmavmc_kvm::guests::Health;
+use plasmavmc_kvm::channel::{ConsoleChunk, ConsoleWatcher, SendError, SocketError};
+use plasmavmc_kvm::guests::GuestHealthReport;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::telemetry::Telemetry;
 use plasmavmc_store::task;
@@ -24,13 +24,13 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for guests that do not read their console.
-const TYPE_WITHIN: Duration = Duration::from_secs(5);
-const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
     #[error("the VM is not running on its host")]
-    NotHere { vm: VmId },
+    NotRunning { vm: VmId },
     #[error("the console of VM {vm} closed: QEMU exited")]
     Ended { vm: VmId },
     #[error("failed to send input to the console of VM {vm}")]
@@ -50,7 +50,7 @@ pub enum ConsoleError {
 pub struct ConsoleHub {
     pub(super) machines: Machines,
     /// What the last check of a guest has found, if its agent answered.
-    checks: Arc<Mutex<BTreeMap<VmId, Health>>>,
+    health_checks: Arc<Mutex<BTreeMap<VmId, GuestHealthReport>>>,
 }
 
 impl ConsoleHub {
@@ -60,12 +60,12 @@ impl ConsoleHub {
 
     pub(super) fn remove(&self, vm: VmId) {
         self.machines.lock().remove(&vm);
-        self.checks.lock().remove(&vm);
+        self.health_checks.lock().remove(&vm);
     }
 
     pub(super) fn clear(&self) {
         self.machines.lock().clear();
-        self.checks.lock().clear();
+        self.health_checks.lock().clear();
     }
 
     /// The machine of a VM on this host.
@@ -74,27 +74,27 @@ impl ConsoleHub {
             .lock()
             .get(&vm)
             .cloned()
-            .ok_or(ConsoleError::NotHere { vm })
+            .ok_or(ConsoleError::NotRunning { vm })
     }
 
-    pub fn note_check(&self, vm: VmId, health: &Health) {
+    pub fn record_health(&self, vm: VmId, health: &GuestHealthReport) {
         let machines = self.machines.lock();
-        if health.is_answer() && machines.contains_key(&vm) {
-            self.checks.lock().insert(vm, health.clone());
+        if health.agent_responded() && machines.contains_key(&vm) {
+            self.health_checks.lock().insert(vm, health.clone());
         }
     }
 
-    pub fn last_check(&self, vm: VmId) -> Option<Health> {
-        self.checks.lock().get(&vm).cloned()
+    pub fn last_health(&self, vm: VmId) -> Option<GuestHealthReport> {
+        self.health_checks.lock().get(&vm).cloned()
     }
 
     /// Attaches to the console of a VM on this host. The buffered output comes first, then new output.
-    pub fn attach(&self, vm: VmId) -> Result<Attached, ConsoleError> {
+    pub fn attach(&self, vm: VmId) -> Result<AttachedConsole, ConsoleError> {
         let machines = self.machines.lock();
-        let machine = machines.get(&vm).ok_or(ConsoleError::NotHere { vm })?;
-        Ok(Attached {
+        let machine = machines.get(&vm).ok_or(ConsoleError::NotRunning { vm })?;
+        Ok(AttachedConsole {
             watcher: machine.channels().console.watch(),
-            keyboard: Keyboard {
+            writer: ConsoleWriter {
                 vm,
                 hub: self.clone(),
                 attempt: machine.key().attempt,
@@ -109,14 +109,14 @@ impl ConsoleHub {
     }
 
     /// Consoles with a task that notes what each QEMU uses, until `stop`.
-    pub(super) fn sampling(stop: CancellationToken) -> Self {
+    pub(super) fn with_sampler(stop: CancellationToken) -> Self {
         let hub = Self::default();
         task::spawn(hub.clone().sample(stop));
         hub
     }
 
     async fn sample(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(sleep(SAMPLE_EVERY)).await.is_some() {
+        while stop.run_until_cancelled(sleep(SAMPLE_INTERVAL)).await.is_some() {
             let machines: Vec<Machine> = self.machines.lock().values().cloned().collect();
             // The kernel may block a reader while a process changes its memory map.
             let sampled = spawn_blocking(move || {
@@ -137,7 +137,7 @@ impl ConsoleHub {
 
     /// Connects to the screen of a VM on this host, which is a VNC server.
     pub fn screen(&self, vm: VmId) -> Result<UnixStream, ConsoleError> {
-        let connected = self.machine(vm)?.screen();
+        let connected = self.machine(vm)?.connect_vnc();
         connected.map_err(|error| match error {
             SocketError::Missing { .. } => ConsoleError::NoScreen { vm },
             error => ConsoleError::Screen(error),
@@ -147,32 +147,32 @@ impl ConsoleHub {
 
 /// A client of a console, which reads and may type.
 #[derive(Debug)]
-pub struct Attached {
-    watcher: Watcher,
-    keyboard: Keyboard,
+pub struct AttachedConsole {
+    watcher: ConsoleWatcher,
+    writer: ConsoleWriter,
 }
 
-impl Attached {
+impl AttachedConsole {
     /// The next output; `None` once the console has ended. Cancel-safe.
-    pub async fn next(&mut self) -> Option<Watched> {
+    pub async fn next(&mut self) -> Option<ConsoleChunk> {
         self.watcher.next().await
     }
 
     /// A handle to type with, independent of reading.
-    pub fn keyboard(&self) -> Keyboard {
-        self.keyboard.clone()
+    pub fn writer(&self) -> ConsoleWriter {
+        self.writer.clone()
     }
 }
 
 /// Types into the console of one start of a VM.
 #[derive(Debug, Clone)]
-pub struct Keyboard {
+pub struct ConsoleWriter {
     vm: VmId,
     hub: ConsoleHub,
     attempt: plasmavmc_types::AttemptId,
 }
 
-impl Keyboard {
+impl ConsoleWriter {
     /// Returns when QEMU has received the bytes, or an error if it has not.
     pub async fn send(&self, bytes: Vec<u8>) -> Result<(), ConsoleError> {
         let vm = self.vm;
@@ -180,7 +180,7 @@ impl Keyboard {
         // Input for one start of the guest must not reach the next one.
         let machine = machine.filter(|machine| machine.key().attempt == self.attempt);
         let machine = machine.ok_or(ConsoleError::Ended { vm })?;
-        let sent = machine.channels().console.write(bytes, TYPE_WITHIN).await;
+        let sent = machine.channels().console.write(bytes, INPUT_TIMEOUT).await;
         sent.map_err(|source| ConsoleError::Send { vm, source })
     }
 }

@@ -21,20 +21,20 @@ const SHARED_BOARD_IDS: [&str; 3] = [
 
 /// The hardware ids of one machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hardware {
+pub struct HardwareIds {
     pub board_id: Option<String>,
     pub board_serial: Option<String>,
     /// Addresses of network cards, except USB ones, which people move between machines.
     pub cards: BTreeSet<String>,
 }
 
-impl Hardware {
+impl HardwareIds {
     /// Reads the ids of the machine that this program runs on.
-    pub fn own() -> Self {
-        Self::at(Path::new("/sys"))
+    pub fn detect() -> Self {
+        Self::from_sysfs(Path::new("/sys"))
     }
 
-    fn at(sys: &Path) -> Self {
+    fn from_sysfs(sys: &Path) -> Self {
         let read = |path: &str| std::fs::read_to_string(sys.join(path)).unwrap_or_default();
         let text = |path: &str| read(path).trim_matches(['\0', '\n', ' ']).to_ascii_lowercase();
         // Boards without DMI, such as the Raspberry Pi, have it in their device tree.
@@ -43,7 +43,9 @@ impl Hardware {
         Self {
             board_id: Some(text("class/dmi/id/product_uuid")).filter(|id| is_board_id(id)),
             board_serial: serials.map(text).into_iter().find(|serial| is_serial(serial)),
-            cards: interfaces.filter_map(|interface| burnt_in(&interface.path())).collect(),
+            cards: interfaces
+                .filter_map(|interface| permanent_mac(&interface.path()))
+                .collect(),
         }
     }
 
@@ -51,7 +53,7 @@ impl Hardware {
     ///
     /// What has to match: both board ids; or one of them and a card; or one of them if there is nothing else to
     /// compare. If no board id can be compared, a card.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same_machine(&self, other: &Self) -> bool {
         let board = [
             (&self.board_id, &other.board_id),
             (&self.board_serial, &other.board_serial),
@@ -86,7 +88,7 @@ fn is_serial(text: &str) -> bool {
 }
 
 /// The permanent address of a card, set by its manufacturer.
-fn burnt_in(interface: &Path) -> Option<String> {
+fn permanent_mac(interface: &Path) -> Option<String> {
     let device = interface.join("device");
     let bus = std::fs::read_link(device.join("subsystem")).unwrap_or_default();
     if !device.exists() || bus.ends_with("usb") {
@@ -111,10 +113,10 @@ mod tests {
     use super::*;
 
     /// Board id, board serial and cards, each a letter; `-` is none.
-    fn hardware(text: &str) -> Hardware {
+    fn hardware(text: &str) -> HardwareIds {
         let mut words = text.split(' ');
         let mut mark = || words.next().filter(|word| *word != "-").map(str::to_owned);
-        Hardware {
+        HardwareIds {
             board_id: mark(),
             board_serial: mark(),
             cards: mark()
@@ -128,8 +130,8 @@ mod tests {
     fn a_machine_is_known_by_enough_of_its_marks_and_a_copy_of_its_disk_by_none() {
         let check = |before: &str, now: &str, expected: bool| {
             let (one, other) = (hardware(before), hardware(now));
-            assert_eq!(one.is_same(&other), expected, "{before}, then {now}");
-            assert_eq!(other.is_same(&one), expected, "{now}, then {before}");
+            assert_eq!(one.is_same_machine(&other), expected, "{before}, then {now}");
+            assert_eq!(other.is_same_machine(&one), expected, "{now}, then {before}");
         };
         check("u s ab", "u s ab", true);
         check("u s a", "u s ab", true); // a card was added
@@ -162,7 +164,7 @@ mod tests {
     fn only_what_is_part_of_the_machine_counts() {
         let directory = tempfile::tempdir().unwrap();
         let sys = directory.path();
-        assert_eq!(Hardware::at(sys), Hardware::default());
+        assert_eq!(HardwareIds::from_sysfs(sys), HardwareIds::default());
         card(
             sys,
             "eth0",
@@ -184,17 +186,17 @@ mod tests {
         std::fs::create_dir_all(sys.join("class/net/veth0")).unwrap();
         std::fs::write(sys.join("class/net/veth0/address"), "52:54:00:00:00:05\n").unwrap();
         let cards = ["52:54:00:00:00:01", "52:54:00:00:00:02"].map(str::to_owned);
-        let by_cards = Hardware {
+        let by_cards = HardwareIds {
             cards: cards.into(),
-            ..Hardware::default()
+            ..HardwareIds::default()
         };
-        assert_eq!(Hardware::at(sys), by_cards);
+        assert_eq!(HardwareIds::from_sysfs(sys), by_cards);
 
         std::fs::create_dir_all(sys.join("class/dmi/id")).unwrap();
         let check = |id: &str, serial: &str, expected: (Option<&str>, Option<&str>)| {
             std::fs::write(sys.join("class/dmi/id/product_uuid"), format!("{id}\n")).unwrap();
             std::fs::write(sys.join("class/dmi/id/board_serial"), format!("{serial}\n")).unwrap();
-            let found = Hardware::at(sys);
+            let found = HardwareIds::from_sysfs(sys);
             let found = (found.board_id.as_deref(), found.board_serial.as_deref());
             assert_eq!(found, expected, "{id} {serial}");
         };

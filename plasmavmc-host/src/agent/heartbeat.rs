@@ -8,103 +8,106 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv, KvError};
-use plasmavmc_core::session::{Found, HostSession, NextHeartbeat, Now, Obstacle, Rights, Step, may_run_on};
-use plasmavmc_core::terms::Terms;
+use plasmavmc_core::session::{
+    HostRights, HostSession, NextHeartbeat, SessionBlocker, SessionInput, SessionStep, StoredSessionState,
+    may_have_running_vms,
+};
+use plasmavmc_core::terms::LeaseTerms;
 use plasmavmc_core::view::Stored;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{boottime_ms, millis};
-use plasmavmc_store::{Cache, Key, WriteError, commit_within, failpoint, row};
-use plasmavmc_types::{Capacity, Heartbeat, HeartbeatSequence, HostFacts, HostId, Invalid, Session, Usage};
+use plasmavmc_store::{Cache, Key, WriteError, commit_with_timeout, failpoint, kv_key};
+use plasmavmc_types::{Capacity, Heartbeat, HeartbeatSequence, HostId, HostInfo, Session, Usage, ValidationError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::facts::warn_first;
-use super::instance::Instance;
-use super::lease::GuardSeen;
+use super::instance::HostInstance;
+use super::inventory::prepend_warning;
+use super::lease::GuardHealth;
 
 /// Interval at which the same problem is logged again.
-const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the cache to show the revision that was read from the store.
-const SHOWN_WITHIN: Duration = Duration::from_secs(1);
+const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The content of a heartbeat, without its number.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Load {
+pub struct HeartbeatPayload {
     pub usage: Usage,
-    pub facts: HostFacts,
+    pub facts: HostInfo,
 }
 
 #[derive(Debug)]
-pub struct Heartbeats {
+pub struct HeartbeatTask {
     pub host: HostId,
-    pub instance: Instance,
+    pub instance: HostInstance,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
     pub capacity: Capacity,
-    pub load: watch::Receiver<Load>,
-    pub rights: watch::Sender<Rights>,
-    pub guard: watch::Receiver<GuardSeen>,
+    pub payload: watch::Receiver<HeartbeatPayload>,
+    pub rights: watch::Sender<HostRights>,
+    pub guard: watch::Receiver<GuardHealth>,
     pub stop: CancellationToken,
     /// When the missing session was logged last.
-    pub complained: Option<Instant>,
+    pub last_warning: Option<Instant>,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ContactError {
+enum HeartbeatError {
     #[error("cannot read the session of this host")]
     Kv(#[from] KvError),
     #[error("the session of this host is stored in a format that this version does not support")]
     Unreadable(#[from] serde_json::Error),
     #[error("cannot create a heartbeat")]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] ValidationError),
     #[error("the heartbeat was not confirmed")]
     Write(#[from] WriteError),
 }
 
 /// The one field that is needed of a heartbeat that a later version may have written.
 #[derive(serde::Deserialize)]
-struct Numbered {
+struct HeartbeatHeader {
     sequence: HeartbeatSequence,
 }
 
-impl Heartbeats {
+impl HeartbeatTask {
     pub async fn run(mut self) {
         let stop = self.stop.clone();
-        stop.run_until_cancelled(self.keep()).await;
+        stop.run_until_cancelled(self.maintain_session()).await;
         self.rights.send_modify(|rights| rights.session = None);
     }
 
-    async fn keep(&mut self) {
+    async fn maintain_session(&mut self) {
         let life = &self.instance.life;
         let mut session = HostSession::new(self.host, life.nonce, life.boot_id);
-        let mut step = session.next(&self.now());
+        let mut step = session.next(&self.session_inputs());
         loop {
             step = match step {
-                Step::Wait { until_ms, obstacle } => {
-                    if let Some(obstacle) = obstacle {
-                        self.complain(&told(obstacle));
+                SessionStep::Wait { until_ms, blocker } => {
+                    if let Some(blocker) = blocker {
+                        self.warn_no_session(&describe_blocker(blocker));
                     }
                     let left_ms = until_ms.saturating_sub(boottime_ms());
                     tokio::select! {
                         () = tokio::time::sleep(Duration::from_millis(left_ms)) => {}
                         Ok(()) = self.guard.changed() => {}
                     }
-                    session.next(&self.now())
+                    session.next(&self.session_inputs())
                 }
-                Step::Look => match self.look().await {
-                    Ok(found) => session.found(&found, &self.now()),
+                SessionStep::Read => match self.read_session().await {
+                    Ok(found) => session.on_read(&found, &self.session_inputs()),
                     Err(error) => {
-                        self.note_failure(&error);
-                        session.next(&self.now())
+                        self.log_failure(&error);
+                        session.next(&self.session_inputs())
                     }
                 },
-                Step::Send(heartbeat) => match self.send(&heartbeat).await {
-                    Ok(revision) => session.counted(revision, &self.now()),
-                    Err(ContactError::Write(WriteError::Raced)) => session.raced(&self.now()),
+                SessionStep::Send(heartbeat) => match self.send(&heartbeat).await {
+                    Ok(revision) => session.on_committed(revision, &self.session_inputs()),
+                    Err(HeartbeatError::Write(WriteError::Conflict)) => session.on_conflict(&self.session_inputs()),
                     Err(error) => {
-                        self.note_failure(&error);
-                        session.next(&self.now())
+                        self.log_failure(&error);
+                        session.next(&self.session_inputs())
                     }
                 },
             };
@@ -112,26 +115,26 @@ impl Heartbeats {
         }
     }
 
-    fn now(&self) -> Now {
-        let ms = boottime_ms();
+    fn session_inputs(&self) -> SessionInput {
+        let now_ms = boottime_ms();
         let timings = self.cache.read(|view| view.timings());
         let guard = self.guard.borrow();
-        let gone = guard.gone.as_ref();
-        Now {
-            ms,
+        let gone = guard.outage.as_ref();
+        SessionInput {
+            now_ms,
             timings,
-            is_punctual: guard.is_punctual,
+            is_guard_timely: guard.is_realtime,
             guard_gone_ms: gone.map(|(since, _)| millis(since.elapsed())),
         }
     }
 
-    fn publish(&mut self, rights: Rights) {
+    fn publish(&mut self, rights: HostRights) {
         let before = *self.rights.borrow();
         match (before.session, rights.session) {
             (Some(lost), None) => tracing::warn!(epoch = %lost.epoch, "host session lost"),
             (before, Some(open)) if before != Some(open) => {
                 tracing::info!(epoch = %open.epoch, "host session opened");
-                self.complained = None;
+                self.last_warning = None;
             }
             _ => {}
         }
@@ -140,12 +143,16 @@ impl Heartbeats {
         }
     }
 
-    async fn look(&self) -> Result<Found, ContactError> {
-        let get = async |key: Key| self.kv.get(row(&key), Consistency::Linearizable).await;
+    async fn read_session(&self) -> Result<StoredSessionState, HeartbeatError> {
+        let get = async |key: Key| self.kv.get(kv_key(&key), Consistency::Linearizable).await;
         let session = get(Key::Session(self.host)).await?.kv;
         let answer = get(Key::Heartbeat(self.host)).await?;
-        let is_shown = self.cache.reached(answer.revision, SHOWN_WITHIN).await.is_ok();
-        let may_run = !is_shown || self.cache.read(|view| may_run_on(view, self.host));
+        let is_cache_current = self
+            .cache
+            .wait_for_revision(answer.revision, CACHE_SYNC_TIMEOUT)
+            .await
+            .is_ok();
+        let may_run_vms = !is_cache_current || self.cache.read(|view| may_have_running_vms(view, self.host));
         let session = session.map(|kv| {
             let session = serde_json::from_slice::<Session>(&kv.value)?;
             Ok::<_, serde_json::Error>(Stored::new(session, kv.mod_revision))
@@ -156,61 +163,61 @@ impl Heartbeats {
             .map(|stored| (stored.value.instance, stored.value.boot_id));
         // Only the number matters here. A heartbeat of a later version has it too, whatever else it contains.
         let heartbeat = answer.kv.as_ref();
-        let sequence = heartbeat.and_then(|kv| serde_json::from_slice::<Numbered>(&kv.value).ok());
-        let told = heartbeat.and_then(|kv| serde_json::from_slice::<Heartbeat>(&kv.value).ok());
-        Ok(Found {
+        let sequence = heartbeat.and_then(|kv| serde_json::from_slice::<HeartbeatHeader>(&kv.value).ok());
+        let last_heartbeat = heartbeat.and_then(|kv| serde_json::from_slice::<Heartbeat>(&kv.value).ok());
+        Ok(StoredSessionState {
             session,
-            is_outlived: instance.is_some_and(|(nonce, boot_id)| self.instance.outlived(nonce, boot_id)),
-            may_run,
+            is_holder_dead: instance.is_some_and(|(nonce, boot_id)| self.instance.supersedes(nonce, boot_id)),
+            may_run_vms,
             heartbeat_revision: heartbeat.map_or(0, |kv| kv.mod_revision),
             sequence: sequence.map_or(HeartbeatSequence(0), |heartbeat| heartbeat.sequence),
-            told: told.as_ref().map(Terms::told_by),
+            terms: last_heartbeat.as_ref().map(LeaseTerms::from_heartbeat),
         })
     }
 
     /// Sends the heartbeat once, and returns the revision at which it was committed.
-    async fn send(&self, heartbeat: &NextHeartbeat) -> Result<u64, ContactError> {
-        let Load { usage, mut facts } = self.load.borrow().clone();
-        if let Some((_, why)) = &self.guard.borrow().gone {
+    async fn send(&self, heartbeat: &NextHeartbeat) -> Result<u64, HeartbeatError> {
+        let HeartbeatPayload { usage, mut facts } = self.payload.borrow().clone();
+        if let Some((_, why)) = &self.guard.borrow().outage {
             let text = format!(
                 "no guard is available, so HA VMs on this host are frozen, VMs cannot start, and \
                  heartbeats will stop: {why}"
             );
-            warn_first(&mut facts, &text);
+            prepend_warning(&mut facts, &text);
         }
         let change = heartbeat.transaction(self.capacity, usage, facts)?;
-        let step = if heartbeat.opens() {
+        let step = if heartbeat.opens_session() {
             failpoint::SESSION
         } else {
             failpoint::HEARTBEAT
         };
-        let within = Duration::from_millis(heartbeat.within_ms);
-        let committed = step.around(commit_within(&*self.kv, change, within)).await?;
+        let timeout = Duration::from_millis(heartbeat.timeout_ms);
+        let committed = step.around(commit_with_timeout(&*self.kv, change, timeout)).await?;
         Ok(committed.revision)
     }
 
-    fn note_failure(&mut self, error: &ContactError) {
+    fn log_failure(&mut self, error: &HeartbeatError) {
         if self.rights.borrow().session.is_some() {
-            tracing::warn!(error = %chain(error), "heartbeat possibly missed");
+            tracing::warn!(error = %error_chain(error), "heartbeat possibly missed");
         } else {
-            self.complain(&chain(error));
+            self.warn_no_session(&error_chain(error));
         }
     }
 
-    fn complain(&mut self, text: &str) {
-        if self.complained.is_none_or(|last| last.elapsed() >= COMPLAIN_EVERY) {
+    fn warn_no_session(&mut self, text: &str) {
+        if self.last_warning.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
             tracing::warn!("this host has no session and cannot manage VMs: {text}");
-            self.complained = Some(Instant::now());
+            self.last_warning = Some(Instant::now());
         }
     }
 }
 
-fn told(obstacle: Obstacle) -> String {
+fn describe_blocker(obstacle: SessionBlocker) -> String {
     match obstacle {
-        Obstacle::Rebooted => {
+        SessionBlocker::Rebooted => {
             "this host was rebooted; waiting to confirm that no other host uses its identity".to_owned()
         }
-        Obstacle::Occupied(session) => format!(
+        SessionBlocker::Occupied(session) => format!(
             "the session is held by instance {0} (epoch {1}), which is not a known earlier boot \
              of this host. If the two hosts have cloned disks, join this one as a new host, with \
              an empty directory. If the mainboard or network cards were replaced, or the other \

@@ -15,58 +15,59 @@ use plasmavmc_types::{BootId, InstanceNonce};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::hardware::Hardware;
+use super::hardware::HardwareIds;
 
-const MAX_PAST: usize = 32;
+const MAX_PAST_BOOTS: usize = 32;
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum InstanceError {
-    #[error("cannot {what} {}", path.display())]
+    #[error("cannot {action} {}", path.display())]
     Io {
-        what: &'static str,
+        action: &'static str,
         path: PathBuf,
         source: io::Error,
     },
     #[error("{} does not contain a valid boot ID", path.display())]
     NoBootId { path: PathBuf },
     #[error("cannot take over instance {nonce}: it is the current boot of this host")]
-    IsThisOne { nonce: InstanceNonce },
+    IsCurrentInstance { nonce: InstanceNonce },
 }
 
 /// One run of a host, from one boot to the next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct HostBoot {
     pub boot_id: BootId,
     pub nonce: InstanceNonce,
     /// Distinguishes this machine from another one with a copy of its disk.
-    pub hardware: Hardware,
+    pub hardware: HardwareIds,
 }
 
 /// The current run of this host, and the earlier ones, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Instance {
-    pub life: Life,
+pub struct HostInstance {
+    pub life: HostBoot,
     #[serde(default)]
-    pub past: Vec<Life>,
+    pub past: Vec<HostBoot>,
     /// Instances of this host that the operator declared over: nothing of them runs on any machine.
     #[serde(default)]
     pub over: Vec<InstanceNonce>,
 }
 
-impl Instance {
+impl HostInstance {
     /// Whether an earlier boot of this same machine opened the session with this nonce, so that everything it ran ended
     /// with that boot, or the operator declared the instance over.
-    pub fn outlived(&self, nonce: InstanceNonce, boot_id: BootId) -> bool {
+    pub fn supersedes(&self, nonce: InstanceNonce, boot_id: BootId) -> bool {
         if self.over.contains(&nonce) {
             return true;
         }
-        let is_it = |life: &&Life| life.nonce == nonce && life.boot_id == boot_id && boot_id != self.life.boot_id;
-        let earlier = self.past.iter().find(is_it);
-        earlier.is_some_and(|life| life.hardware.is_same(&self.life.hardware))
+        let is_match =
+            |life: &&HostBoot| life.nonce == nonce && life.boot_id == boot_id && boot_id != self.life.boot_id;
+        let earlier = self.past.iter().find(is_match);
+        earlier.is_some_and(|life| life.hardware.is_same_machine(&self.life.hardware))
     }
 
     /// Loads the instance from the file, or creates a new one if the file is missing or from another boot.
-    pub fn load(file: &Path, boot_id: BootId, hardware: Hardware) -> Result<Self, InstanceError> {
+    pub fn load(file: &Path, boot_id: BootId, hardware: HardwareIds) -> Result<Self, InstanceError> {
         let stored = match std::fs::metadata(file).map(|metadata| metadata.len()) {
             Ok(bytes) if bytes <= MAX_FILE_BYTES => std::fs::read(file).map_err(io_error("read", file))?,
             Ok(_) => Vec::new(),
@@ -81,30 +82,30 @@ impl Instance {
         if let Some(stored) = stored {
             (past, over) = (stored.past, stored.over);
             past.push(stored.life);
-            past.drain(..past.len().saturating_sub(MAX_PAST));
+            past.drain(..past.len().saturating_sub(MAX_PAST_BOOTS));
         }
         let nonce = InstanceNonce::from_uuid(Uuid::new_v4());
-        let life = Life {
+        let life = HostBoot {
             boot_id,
             nonce,
             hardware,
         };
-        let drawn = Self { life, past, over };
-        drawn.store(file)?;
-        Ok(drawn)
+        let instance = Self { life, past, over };
+        instance.store(file)?;
+        Ok(instance)
     }
 
     /// Records in the file that an instance is over. A running server reads this at its next start.
-    pub fn note_over(file: &Path, nonce: InstanceNonce) -> Result<(), InstanceError> {
+    pub fn mark_retired(file: &Path, nonce: InstanceNonce) -> Result<(), InstanceError> {
         // Fails if there is no file: in a directory other than the server's, the record would have no effect.
         std::fs::metadata(file).map_err(io_error("read", file))?;
-        let mut own = Self::load(file, boot_id()?, Hardware::own())?;
+        let mut own = Self::load(file, boot_id()?, HardwareIds::detect())?;
         if nonce == own.life.nonce {
-            return Err(InstanceError::IsThisOne { nonce });
+            return Err(InstanceError::IsCurrentInstance { nonce });
         }
         if !own.over.contains(&nonce) {
             own.over.push(nonce);
-            own.over.drain(..own.over.len().saturating_sub(MAX_PAST));
+            own.over.drain(..own.over.len().saturating_sub(MAX_PAST_BOOTS));
         }
         own.store(file)
     }
@@ -134,9 +135,9 @@ pub fn boot_id() -> Result<BootId, InstanceError> {
     text.trim().parse().map_err(|_| missing())
 }
 
-fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InstanceError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InstanceError {
     let path = path.to_owned();
-    move |source| InstanceError::Io { what, path, source }
+    move |source| InstanceError::Io { action, path, source }
 }
 
 #[cfg(test)]
@@ -147,14 +148,14 @@ mod tests {
         BootId::from_uuid(Uuid::from_u128(number))
     }
 
-    fn machine(board_id: &str) -> Hardware {
-        Hardware {
+    fn machine(board_id: &str) -> HardwareIds {
+        HardwareIds {
             board_id: Some(board_id.to_owned()),
-            ..Hardware::default()
+            ..HardwareIds::default()
         }
     }
 
-    fn here() -> Hardware {
+    fn here() -> HardwareIds {
         machine("this machine")
     }
 
@@ -162,28 +163,28 @@ mod tests {
     fn a_restarted_server_is_the_same_instance_and_a_rebooted_host_another() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("deep/instance");
-        let first = Instance::load(&file, boot(1), here()).unwrap();
-        assert_eq!(Instance::load(&file, boot(1), here()).unwrap(), first);
-        let second = Instance::load(&file, boot(2), here()).unwrap();
+        let first = HostInstance::load(&file, boot(1), here()).unwrap();
+        assert_eq!(HostInstance::load(&file, boot(1), here()).unwrap(), first);
+        let second = HostInstance::load(&file, boot(2), here()).unwrap();
         assert_ne!(second.life.nonce, first.life.nonce);
-        assert!(second.outlived(first.life.nonce, boot(1)));
-        assert!(!second.outlived(second.life.nonce, boot(2)), "that is this life");
-        assert!(!second.outlived(first.life.nonce, boot(9)));
-        let third = Instance::load(&file, boot(3), here()).unwrap();
-        assert!(third.outlived(first.life.nonce, boot(1)) && third.outlived(second.life.nonce, boot(2)));
+        assert!(second.supersedes(first.life.nonce, boot(1)));
+        assert!(!second.supersedes(second.life.nonce, boot(2)), "that is this life");
+        assert!(!second.supersedes(first.life.nonce, boot(9)));
+        let third = HostInstance::load(&file, boot(3), here()).unwrap();
+        assert!(third.supersedes(first.life.nonce, boot(1)) && third.supersedes(second.life.nonce, boot(2)));
     }
 
     #[test]
     fn a_copy_of_the_disk_in_another_machine_has_outlived_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("instance");
-        let first = Instance::load(&file, boot(1), here()).unwrap();
-        let copy = Instance::load(&file, boot(2), machine("another")).unwrap();
-        assert!(!copy.outlived(first.life.nonce, boot(1)));
+        let first = HostInstance::load(&file, boot(1), here()).unwrap();
+        let copy = HostInstance::load(&file, boot(2), machine("another")).unwrap();
+        assert!(!copy.supersedes(first.life.nonce, boot(1)));
         std::fs::remove_file(&file).unwrap();
-        let nameless = Instance::load(&file, boot(1), Hardware::default()).unwrap();
-        let reborn = Instance::load(&file, boot(2), Hardware::default()).unwrap();
-        assert!(!reborn.outlived(nameless.life.nonce, boot(1)));
+        let nameless = HostInstance::load(&file, boot(1), HardwareIds::default()).unwrap();
+        let reborn = HostInstance::load(&file, boot(2), HardwareIds::default()).unwrap();
+        assert!(!reborn.supersedes(nameless.life.nonce, boot(1)));
     }
 
     #[test]
@@ -191,22 +192,25 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("instance");
         std::fs::write(&file, b"{\"life\":").unwrap();
-        assert!(Instance::load(&file, boot(1), here()).unwrap().past.is_empty());
+        assert!(HostInstance::load(&file, boot(1), here()).unwrap().past.is_empty());
     }
 
     #[test]
     fn an_instance_is_over_when_its_operator_says_so() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("instance");
-        let elsewhere = Instance::load(&file, boot(1), machine("another")).unwrap().life;
-        let own = Instance::load(&file, boot_id().unwrap(), here()).unwrap();
-        assert!(!own.outlived(elsewhere.nonce, boot(1)));
-        Instance::note_over(&file, elsewhere.nonce).unwrap();
-        let refused = Instance::note_over(&file, own.life.nonce);
-        assert!(matches!(refused, Err(InstanceError::IsThisOne { .. })), "{refused:?}");
+        let elsewhere = HostInstance::load(&file, boot(1), machine("another")).unwrap().life;
+        let own = HostInstance::load(&file, boot_id().unwrap(), here()).unwrap();
+        assert!(!own.supersedes(elsewhere.nonce, boot(1)));
+        HostInstance::mark_retired(&file, elsewhere.nonce).unwrap();
+        let refused = HostInstance::mark_retired(&file, own.life.nonce);
+        assert!(
+            matches!(refused, Err(InstanceError::IsCurrentInstance { .. })),
+            "{refused:?}"
+        );
         for boot_id in [boot_id().unwrap(), boot(2)] {
-            let later = Instance::load(&file, boot_id, here()).unwrap();
-            assert!(later.outlived(elsewhere.nonce, boot(1)), "{later:?}");
+            let later = HostInstance::load(&file, boot_id, here()).unwrap();
+            assert!(later.supersedes(elsewhere.nonce, boot(1)), "{later:?}");
         }
     }
 }

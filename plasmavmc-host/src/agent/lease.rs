@@ -14,132 +14,132 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::session::{Lease, Rights};
-use plasmavmc_guard::client::{CallError, Client, Events};
-use plasmavmc_guard::wire::{Event, Held, Status};
-use plasmavmc_kvm::machine::SharedHost;
-use plasmavmc_store::chain::chain;
+use plasmavmc_core::session::{HostRights, Lease};
+use plasmavmc_guard::client::{CallError, Client, GuardEvents};
+use plasmavmc_guard::wire::{ChildInfo, GuardEvent, GuardStatus};
+use plasmavmc_kvm::machine::SharedHypervisor;
+use plasmavmc_store::chain::error_chain;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::vms::News;
+use super::vms::HostEvent;
 
 /// Pause after a failed attempt to start a guard.
-const TRY_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// State of the guard on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GuardSeen {
+pub struct GuardHealth {
     /// Whether the guard can be relied on to act in time.
-    pub is_punctual: bool,
+    pub is_realtime: bool,
     /// Since when no guard runs, and why.
-    pub gone: Option<(Instant, String)>,
+    pub outage: Option<(Instant, String)>,
 }
 
-impl GuardSeen {
-    pub fn not_yet() -> Self {
+impl GuardHealth {
+    pub fn initial() -> Self {
         Self {
-            is_punctual: false,
-            gone: Some((Instant::now(), "the guard has not responded yet".to_owned())),
+            is_realtime: false,
+            outage: Some((Instant::now(), "the guard has not responded yet".to_owned())),
         }
     }
 }
 
 pub struct GuardLink {
-    pub kvm: SharedHost,
-    pub rights: watch::Receiver<Rights>,
-    pub told: mpsc::Sender<News>,
-    pub guard: watch::Sender<GuardSeen>,
+    pub kvm: SharedHypervisor,
+    pub rights: watch::Receiver<HostRights>,
+    pub event_sender: mpsc::Sender<HostEvent>,
+    pub guard: watch::Sender<GuardHealth>,
     pub stop: CancellationToken,
 }
 
 /// Why a connection to the guard is no longer used.
-enum Lost {
+enum GuardDisconnect {
     GuardDied,
     Call(CallError),
     /// The host agent is stopping.
-    Over,
+    Stopping,
 }
 
 impl GuardLink {
     pub async fn run(mut self) {
         let stop = self.stop.clone();
-        stop.run_until_cancelled(self.hold()).await;
+        stop.run_until_cancelled(self.reconnect_loop()).await;
     }
 
-    async fn hold(&mut self) {
-        let mut complained = false;
+    async fn reconnect_loop(&mut self) {
+        let mut has_logged = false;
         loop {
-            if !complained {
-                self.look_for_guard("the guard exited or was never started");
+            if !has_logged {
+                self.update_outage("the guard exited or was never started");
             }
-            match self.kvm.guard_client.follow().await {
+            match self.kvm.guard_client.subscribe().await {
                 Ok((client, events)) => {
-                    complained = false;
-                    self.guard.send_modify(|seen| seen.gone = None);
-                    match self.follow(&client, events).await {
-                        Lost::Over => return,
-                        Lost::GuardDied => tracing::warn!("the guard exited; a new guard will take over"),
-                        Lost::Call(error) => {
-                            tracing::warn!(error = %chain(&error), "request to the guard failed")
+                    has_logged = false;
+                    self.guard.send_modify(|health| health.outage = None);
+                    match self.serve_connection(&client, events).await {
+                        GuardDisconnect::Stopping => return,
+                        GuardDisconnect::GuardDied => tracing::warn!("the guard exited; a new guard will take over"),
+                        GuardDisconnect::Call(error) => {
+                            tracing::warn!(error = %error_chain(&error), "request to the guard failed")
                         }
                     }
                 }
                 Err(error) => {
-                    let why = chain(&error);
-                    self.look_for_guard(&why);
-                    if !std::mem::replace(&mut complained, true) {
+                    let why = error_chain(&error);
+                    self.update_outage(&why);
+                    if !std::mem::replace(&mut has_logged, true) {
                         tracing::error!(
                             error = why,
                             "no guard is running: VMs cannot start, HA VMs are frozen, and this \
                              host will stop sending heartbeats so that they fail over"
                         );
                     }
-                    tokio::time::sleep(TRY_AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// A guard that hangs is not gone: the VMs it holds still execute, and must not be started elsewhere because of it.
-    fn look_for_guard(&self, why: &str) {
+    fn update_outage(&self, why: &str) {
         let is_gone = self.kvm.guard_client.is_gone();
-        self.guard.send_modify(|seen| {
-            let since = seen.gone.as_ref().map_or_else(Instant::now, |(since, _)| *since);
-            seen.gone = is_gone.then(|| (since, why.to_owned()));
+        self.guard.send_modify(|health| {
+            let since = health.outage.as_ref().map_or_else(Instant::now, |(since, _)| *since);
+            health.outage = is_gone.then(|| (since, why.to_owned()));
         });
     }
 
-    async fn follow(&mut self, client: &Client, mut events: Events) -> Lost {
-        let mut told: Option<Lease> = None;
+    async fn serve_connection(&mut self, client: &Client, mut events: GuardEvents) -> GuardDisconnect {
+        let mut last_sent: Option<Lease> = None;
         // The deadline comes first: the VMs that a guard finds at its start are frozen until it arrives.
-        if let Err(lost) = self.tell(client, &mut told).await {
+        if let Err(lost) = self.send_lease(client, &mut last_sent).await {
             return lost;
         }
         match client.status().await {
-            Ok(status) => self.note_standing(&status),
-            Err(error) => return Lost::Call(error),
+            Ok(status) => self.record_realtime_status(&status),
+            Err(error) => return GuardDisconnect::Call(error),
         }
         let held = match client.list().await {
             Ok(held) => held,
-            Err(error) => return Lost::Call(error),
+            Err(error) => return GuardDisconnect::Call(error),
         };
         for held in held.into_iter().filter(is_frozen) {
-            if self.pass_on(held).await.is_err() {
-                return Lost::Over;
+            if self.report_frozen(held).await.is_err() {
+                return GuardDisconnect::Stopping;
             }
         }
         loop {
             let outcome = tokio::select! {
                 changed = self.rights.changed() => match changed {
-                    Ok(()) => self.tell(client, &mut told).await,
-                    Err(_) => return Lost::Over,
+                    Ok(()) => self.send_lease(client, &mut last_sent).await,
+                    Err(_) => return GuardDisconnect::Stopping,
                 },
                 event = events.next() => match event {
-                    Some(Event::Frozen(held)) => self.pass_on(held).await,
-                    Some(Event::Exited(_)) => Ok(()),
-                    None => return Lost::GuardDied,
+                    Some(GuardEvent::Frozen(held)) => self.report_frozen(held).await,
+                    Some(GuardEvent::Exited(_)) => Ok(()),
+                    None => return GuardDisconnect::GuardDied,
                 },
             };
             if let Err(lost) = outcome {
@@ -148,40 +148,43 @@ impl GuardLink {
         }
     }
 
-    async fn tell(&mut self, client: &Client, told: &mut Option<Lease>) -> Result<(), Lost> {
+    async fn send_lease(&mut self, client: &Client, last_sent: &mut Option<Lease>) -> Result<(), GuardDisconnect> {
         let Some(lease) = self.rights.borrow_and_update().lease else {
             return Ok(());
         };
-        if *told == Some(lease) {
+        if *last_sent == Some(lease) {
             return Ok(());
         }
-        *told = Some(lease);
-        client.lease(lease.epoch, lease.until_ms).await.map_err(Lost::Call)
+        *last_sent = Some(lease);
+        client
+            .lease(lease.epoch, lease.until_ms)
+            .await
+            .map_err(GuardDisconnect::Call)
     }
 
-    async fn pass_on(&self, held: Held) -> Result<(), Lost> {
+    async fn report_frozen(&self, held: ChildInfo) -> Result<(), GuardDisconnect> {
         let (vm, attempt) = (held.key.vm, held.key.attempt);
         tracing::warn!(%vm, %attempt, "VM frozen by the guard: this host has no valid lease");
-        self.told
-            .send(News::Frozen { vm, attempt })
+        self.event_sender
+            .send(HostEvent::Frozen { vm, attempt })
             .await
-            .map_err(|_| Lost::Over)
+            .map_err(|_| GuardDisconnect::Stopping)
     }
 
-    fn note_standing(&self, status: &Status) {
+    fn record_realtime_status(&self, status: &GuardStatus) {
         let obstacles: Vec<&str> = [&status.memory_not_locked, &status.not_realtime]
             .into_iter()
             .filter_map(|obstacle| obstacle.as_deref())
             .collect();
         let is_punctual = obstacles.is_empty();
-        let was = self.guard.borrow().is_punctual;
-        self.guard.send_modify(|seen| seen.is_punctual = is_punctual);
+        let was = self.guard.borrow().is_realtime;
+        self.guard.send_modify(|health| health.is_realtime = is_punctual);
         if was != is_punctual || !is_punctual {
             tracing::info!(is_punctual, obstacles = obstacles.join("; "), "the guard");
         }
     }
 }
 
-fn is_frozen(held: &Held) -> bool {
+fn is_frozen(held: &ChildInfo) -> bool {
     held.lease.is_some_and(|lease| lease.frozen)
 }

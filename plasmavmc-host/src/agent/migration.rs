@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
-use plasmavmc_core::session::Rights;
+use plasmavmc_core::session::HostRights;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_kvm::machine::{Description, Machine, MachineError, Outgoing, Progress};
+use plasmavmc_kvm::machine::{Machine, MachineDescription, MachineError, MigrationStats, OutgoingMigration};
 use plasmavmc_proto::node::{DescribeMachineRequest, DescribeMachineResponse, Memory};
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_store::{Cache, peers, task};
 use plasmavmc_types::{Migration, MigrationSide, VmId};
@@ -35,9 +35,9 @@ use tonic::{Response, Status, Streaming};
 
 use super::console::ConsoleHub;
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes in one message.
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
@@ -48,21 +48,25 @@ pub enum MigrationError {
     #[error("cannot create a socket for QEMU")]
     Socket(#[from] io::Error),
     #[error("{0}")]
-    Unfit(String),
+    Incompatible(String),
 }
 
 /// One migration, for the server of one of its hosts.
 #[derive(Debug, Clone)]
-pub struct Link {
+pub struct MigrationLink {
     pub cache: Cache,
     pub tls: Arc<ClientConfig>,
-    pub rights: watch::Receiver<Rights>,
+    pub rights: watch::Receiver<HostRights>,
     pub vm: VmId,
     pub migration: Migration,
 }
 
-impl Link {
-    async fn ask<T, F>(&self, side: MigrationSide, call: impl FnOnce(peers::Server) -> F) -> Result<T, MigrationError>
+impl MigrationLink {
+    async fn call_peer<T, F>(
+        &self,
+        side: MigrationSide,
+        call: impl FnOnce(peers::NodeRpcClient) -> F,
+    ) -> Result<T, MigrationError>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
@@ -70,12 +74,12 @@ impl Link {
             let (.., address) = peers::hosts(view).find(|(host, ..)| *host == side.placement.host)?;
             Some(address.clone())
         });
-        let address = address.ok_or_else(|| self.refused_by(side, "the host has left the cluster"))?;
-        let answer = peers::ask(&self.tls, &address, ANSWERS_WITHIN, call).await;
-        answer.map_err(|status| self.refused_by(side, status.message()))
+        let address = address.ok_or_else(|| self.peer_error(side, "the host has left the cluster"))?;
+        let answer = peers::call(&self.tls, &address, RESPONSE_TIMEOUT, call).await;
+        answer.map_err(|status| self.peer_error(side, status.message()))
     }
 
-    fn refused_by(&self, side: MigrationSide, why: &str) -> MigrationError {
+    fn peer_error(&self, side: MigrationSide, why: &str) -> MigrationError {
         MigrationError::Peer {
             host: self.cache.read(|view| view.host_name(side.placement.host)),
             why: why.to_owned(),
@@ -83,38 +87,38 @@ impl Link {
     }
 
     /// Asks the source how its QEMU is built.
-    pub async fn description(&self) -> Result<Description, MigrationError> {
+    pub async fn describe_source(&self) -> Result<MachineDescription, MigrationError> {
         let from = self.migration.from;
         let request = DescribeMachineRequest {
             vm: self.vm.to_string(),
             attempt: from.attempt.to_string(),
         };
-        let call = |mut server: peers::Server| async move { server.describe_machine(request).await };
-        let answer = self.ask(from, call).await?;
-        serde_json::from_str(&answer.json).map_err(|error| self.refused_by(from, &error.to_string()))
+        let call = |mut server: peers::NodeRpcClient| async move { server.describe_machine(request).await };
+        let answer = self.call_peer(from, call).await?;
+        serde_json::from_str(&answer.json).map_err(|error| self.peer_error(from, &error.to_string()))
     }
 
     /// Sends the memory. Success means that the destination has all of it.
-    pub async fn send(&self, machine: &Machine, progress: watch::Sender<Progress>) -> Result<(), MigrationError> {
+    pub async fn send(&self, machine: &Machine, progress: watch::Sender<MigrationStats>) -> Result<(), MigrationError> {
         let (socket, reader, writer, closer) = socket_pair()?;
         let first = Memory {
             vm: self.vm.to_string(),
             attempt: self.migration.to.attempt.to_string(),
             data: Vec::new(),
         };
-        let pieces = stream::iter([first]).chain(pieces_of(reader));
-        let call = |mut server: peers::Server| async move { server.receive_memory(pieces).await };
-        let answers = self.ask(self.migration.to, call).await?;
+        let chunks = stream::iter([first]).chain(read_chunks(reader));
+        let call = |mut server: peers::NodeRpcClient| async move { server.receive_memory(chunks).await };
+        let answers = self.call_peer(self.migration.to, call).await?;
         let link = self.clone();
         let _relay = AbortOnDropHandle::new(task::spawn(async move {
             let _closer = closer;
             tokio::select! {
-                () = pour(answers, writer) => {}
-                () = link.until_ended() => {}
-                () = link.until_out_of_contact() => {}
+                () = write_chunks(answers, writer) => {}
+                () = link.wait_until_ended() => {}
+                () = link.wait_for_lease_expiry() => {}
             }
         }));
-        let outgoing = Outgoing {
+        let outgoing = OutgoingMigration {
             socket,
             bandwidth_mb: self.migration.bandwidth_mb,
             progress,
@@ -123,7 +127,7 @@ impl Link {
     }
 
     /// Without the store, a guest whose memory is sent could go on on neither host.
-    async fn until_out_of_contact(&self) {
+    async fn wait_for_lease_expiry(&self) {
         loop {
             let left_ms = self.rights.borrow().lease_left_ms(boottime_ms());
             if left_ms == 0 {
@@ -133,20 +137,20 @@ impl Link {
         }
     }
 
-    async fn until_ended(&self) {
-        let stands = |view: &ClusterView| {
+    async fn wait_until_ended(&self) {
+        let is_active = |view: &ClusterView| {
             let migration = view.vms.get(&self.vm).and_then(|vm| vm.migration.as_ref());
             migration.is_some_and(|stored| stored.value.operation == self.migration.operation)
         };
         let mut revision = self.cache.revision();
-        while self.cache.read(stands) && revision.changed().await.is_ok() {}
+        while self.cache.read(is_active) && revision.changed().await.is_ok() {}
     }
 }
 
 /// Ends a socket in both directions, whoever else still has it.
-struct Closer(StdStream);
+struct ShutdownOnDrop(StdStream);
 
-impl Drop for Closer {
+impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         // It fails only if QEMU has closed it.
         let _ = self.0.shutdown(Shutdown::Both);
@@ -154,75 +158,78 @@ impl Drop for Closer {
 }
 
 /// QEMU's end of a new socket, and ours.
-fn socket_pair() -> io::Result<(OwnedFd, OwnedReadHalf, OwnedWriteHalf, Closer)> {
+fn socket_pair() -> io::Result<(OwnedFd, OwnedReadHalf, OwnedWriteHalf, ShutdownOnDrop)> {
     let (theirs, ours) = StdStream::pair()?;
-    let closer = Closer(ours.try_clone()?);
+    let closer = ShutdownOnDrop(ours.try_clone()?);
     ours.set_nonblocking(true)?;
     let (reader, writer) = UnixStream::from_std(ours)?.into_split();
     Ok((theirs.into(), reader, writer, closer))
 }
 
 /// What a QEMU writes, until it closes its socket.
-fn pieces_of(reader: OwnedReadHalf) -> impl Stream<Item = Memory> + Send {
+fn read_chunks(reader: OwnedReadHalf) -> impl Stream<Item = Memory> + Send {
     stream::unfold(reader, async |mut reader| {
-        let mut data = Vec::with_capacity(PIECE_BYTES);
+        let mut data = Vec::with_capacity(CHUNK_BYTES);
         reader.read_buf(&mut data).await.ok().filter(|bytes| *bytes > 0)?;
-        let piece = Memory {
+        let chunk = Memory {
             data,
             ..Memory::default()
         };
-        Some((piece, reader))
+        Some((chunk, reader))
     })
 }
 
 /// Gives QEMU what the other server sends, until either of them ends. QEMU reports if that was too early.
-async fn pour(mut pieces: Streaming<Memory>, mut writer: OwnedWriteHalf) {
-    while let Ok(Some(piece)) = pieces.message().await {
-        if writer.write_all(&piece.data).await.is_err() {
+async fn write_chunks(mut chunks: Streaming<Memory>, mut writer: OwnedWriteHalf) {
+    while let Ok(Some(chunk)) = chunks.message().await {
+        if writer.write_all(&chunk.data).await.is_err() {
             return;
         }
     }
 }
 
-fn machine_of(machines: &ConsoleHub, vm: &str, attempt: &str) -> Result<Machine, Status> {
+fn find_machine(machines: &ConsoleHub, vm: &str, attempt: &str) -> Result<Machine, Status> {
     let machine = vm.parse().ok().and_then(|vm| machines.machine(vm).ok());
     let machine = machine.filter(|machine| attempt.parse() == Ok(machine.key().attempt));
     machine.ok_or_else(|| Status::not_found("QEMU exited on that host"))
 }
 
-fn refused(error: &impl std::error::Error) -> Status {
-    Status::failed_precondition(chain(error))
+fn precondition_error(error: &impl std::error::Error) -> Status {
+    Status::failed_precondition(error_chain(error))
 }
 
-/// Answers [`Link::description`].
+/// Answers [`MigrationLink::describe_source`].
 pub async fn describe(
     machines: &ConsoleHub,
-    asked: &DescribeMachineRequest,
+    request: &DescribeMachineRequest,
 ) -> Result<DescribeMachineResponse, Status> {
-    let machine = machine_of(machines, &asked.vm, &asked.attempt)?;
-    let description = machine.describe().await.map_err(|error| refused(&error))?;
-    let json = serde_json::to_string(&description).map_err(|error| refused(&error))?;
+    let machine = find_machine(machines, &request.vm, &request.attempt)?;
+    let description = machine.describe().await.map_err(|error| precondition_error(&error))?;
+    let json = serde_json::to_string(&description).map_err(|error| precondition_error(&error))?;
     Ok(DescribeMachineResponse { json })
 }
 
-/// Answers [`Link::send`].
+/// Answers [`MigrationLink::send`].
 pub async fn receive(
     machines: &ConsoleHub,
-    mut pieces: Streaming<Memory>,
+    mut chunks: Streaming<Memory>,
 ) -> Result<BoxStream<'static, Result<Memory, Status>>, Status> {
-    let first = timeout(ANSWERS_WITHIN, pieces.message()).await.unwrap_or(Ok(None))?;
+    let first = timeout(RESPONSE_TIMEOUT, chunks.message()).await.unwrap_or(Ok(None))?;
     let first = first.ok_or_else(|| Status::invalid_argument("no VM specified"))?;
-    let machine = machine_of(machines, &first.vm, &first.attempt)?;
+    let machine = find_machine(machines, &first.vm, &first.attempt)?;
     let (socket, reader, writer, closer) = socket_pair()?;
-    machine.receive(socket).await.map_err(|error| refused(&error))?;
+    machine
+        .receive(socket)
+        .await
+        .map_err(|error| precondition_error(&error))?;
     let relay = AbortOnDropHandle::new(task::spawn(async move {
         let _closer = closer;
-        pour(pieces, writer).await;
+        write_chunks(chunks, writer).await;
     }));
-    let answers = pieces_of(reader).map(move |piece| {
+    let answers = read_chunks(reader).map(move |chunk| {
         // It ends with the answers.
         let _ = &relay;
-        Ok(piece)
+        Ok(chunk)
     });
     Ok(answers.boxed())
 }

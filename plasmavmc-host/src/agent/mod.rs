@@ -6,10 +6,10 @@
 //!   heartbeat            opens the session and sends heartbeats, with what this host has (facts)
 //!   lease                sends the guard the deadline of leased VMs after every committed heartbeat
 //!   vms                  the loop: stored and local state -> core::reconcile -> QEMU and transactions
-//!   departure            a shutdown of this host without a quorum
+//!   shutdown             a shutdown of this host without a quorum
 //!   prepare              what a VM needs before its QEMU is started
 //!   networks             links and rules for the networks of VMs
-//!   room                 the free space of the pools
+//!   disk_space           the free space of the pools
 //!   volumes              the disks of a VM: created once, and removed with it
 //!   migration            carries the memory of a running VM to another host
 //!   uefi_vars, tpm       the boot entries of a guest, and its TPM, beside its first disk
@@ -23,21 +23,21 @@
 
 mod claims;
 mod console;
-mod departure;
-pub mod facts;
+mod disk_ownership;
+mod disk_space;
 mod hardware;
 mod heartbeat;
 mod installer;
 pub mod instance;
+pub mod inventory;
 mod lease;
 pub mod migration;
-mod named_files;
 mod networks;
-mod owners;
 pub mod pool_volumes;
 mod prepare;
 mod probe;
-mod room;
+mod referenced_files;
+mod shutdown;
 #[cfg(test)]
 mod tests;
 mod tpm;
@@ -53,10 +53,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use chainfire::kv::Kv;
-use plasmavmc_core::session::Rights;
+use plasmavmc_core::session::HostRights;
 use plasmavmc_kvm::accel;
-use plasmavmc_kvm::machine::SharedHost;
-use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::machine::SharedHypervisor;
+use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::catalogue::{Catalogue, CatalogueError};
 use plasmavmc_types::{HostId, PoolName};
 use rustls::ClientConfig;
@@ -64,44 +64,44 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use console::{Attached, ConsoleError, ConsoleHub, Keyboard};
-pub use departure::LocalDeparture;
-pub use facts::CapacityRule;
-pub use installer::Installer;
-pub use plasmavmc_disks::pools::Pool;
+pub use console::{AttachedConsole, ConsoleError, ConsoleHub, ConsoleWriter};
+pub use installer::GuestAgentInstaller;
+pub use inventory::CapacityRule;
+pub use plasmavmc_disks::pools::LocalPool;
 pub use plasmavmc_disks::replicas::Keepers;
+pub use shutdown::LocalShutdown;
 
 use claims::Claimant;
-use facts::Inventory;
-use hardware::Hardware;
-use heartbeat::Heartbeats;
-use instance::{Instance, InstanceError};
-use lease::{GuardLink, GuardSeen};
-use networks::Networks;
-use plasmavmc_disks::images::Images;
-use plasmavmc_disks::layers::Disks;
+use hardware::HardwareIds;
+use heartbeat::HeartbeatTask;
+use instance::{HostInstance, InstanceError};
+use inventory::InventoryCollector;
+use lease::{GuardHealth, GuardLink};
+use networks::HostNetworks;
+use plasmavmc_disks::images::ImageManager;
+use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_disks::pools::Pools;
-use plasmavmc_disks::pools::storage::Storage;
+use plasmavmc_disks::pools::storage::StorageMonitor;
 use plasmavmc_store::{Cache, task};
 use pool_volumes::PoolVolumes;
-use prepare::{Prepares, Provisioner};
-use probe::Probes;
-use vms::{Books, Vms};
+use prepare::{Provisioner, ProvisionerDeps};
+use probe::SharedPoolProbes;
+use vms::{HostUsage, VmManager};
 
 /// Configuration of the host agent.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
     /// Directory for the state of this host: the firmware variables of its VMs, its pool ids, what the accelerator
     /// probe found.
-    pub state: PathBuf,
+    pub state_dir: PathBuf,
     /// The file that holds the instance nonce.
-    pub instance: PathBuf,
-    pub pools: BTreeMap<PoolName, Pool>,
+    pub instance_file: PathBuf,
+    pub pools: BTreeMap<PoolName, LocalPool>,
     /// Directories of files that VMs may name by their path.
-    pub files: Vec<PathBuf>,
-    pub accelerator: accel::Wanted,
+    pub allowed_dirs: Vec<PathBuf>,
+    pub accelerator: accel::AccelSetting,
     /// A file with images that the owner of the host offers.
-    pub images: Option<PathBuf>,
+    pub image_catalogue: Option<PathBuf>,
     /// The plasmavmc-agent that guests get.
     pub guest_agent: Option<PathBuf>,
     /// Searched in `PATH` if absent.
@@ -114,33 +114,33 @@ pub struct AgentConfig {
     pub backup_percent: Option<NonZeroU32>,
     pub capacity: CapacityRule,
     /// Number of QEMUs that may start at the same time; 0 means two per processor.
-    pub launches: usize,
+    pub max_concurrent_starts: usize,
 }
 
 impl AgentConfig {
     /// Default settings, with all state in one directory.
-    pub fn at(directory: impl Into<PathBuf>) -> Self {
-        let state = directory.into();
+    pub fn with_state_dir(directory: impl Into<PathBuf>) -> Self {
+        let state_dir = directory.into();
         Self {
-            instance: state.join("instance"),
-            state,
+            instance_file: state_dir.join("instance"),
+            state_dir,
             pools: BTreeMap::new(),
-            files: Vec::new(),
-            images: None,
+            allowed_dirs: Vec::new(),
+            image_catalogue: None,
             guest_agent: None,
-            accelerator: accel::Wanted::default(),
+            accelerator: accel::AccelSetting::default(),
             qemu_img: None,
             storage_address: None,
             resync_mb: None,
             backup_percent: None,
             capacity: CapacityRule::default(),
-            launches: 0,
+            max_concurrent_starts: 0,
         }
     }
 
-    fn launches_at_once(&self) -> usize {
+    fn start_concurrency(&self) -> usize {
         let cpus = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        match self.launches {
+        match self.max_concurrent_starts {
             0 => cpus().saturating_mul(2).max(2),
             launches => launches,
         }
@@ -149,11 +149,11 @@ impl AgentConfig {
 
 /// What the host agent needs to run.
 #[derive(Debug)]
-pub struct AgentParts {
+pub struct HostAgentDeps {
     pub host: HostId,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
-    pub kvm: SharedHost,
+    pub kvm: SharedHypervisor,
     pub config: AgentConfig,
     /// Number of voters of the store, as far as this member knows.
     pub voters: watch::Receiver<usize>,
@@ -167,7 +167,7 @@ pub struct AgentParts {
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error("this host cannot run VMs")]
-    Refused(#[from] Refused),
+    Refused(#[from] PreflightError),
     #[error(transparent)]
     Catalogue(#[from] CatalogueError),
     #[error("cannot determine the instance ID of this host")]
@@ -177,14 +177,14 @@ pub enum AgentError {
 /// The running host agent. QEMUs keep running after it is stopped.
 #[derive(Debug)]
 pub struct HostAgent {
-    images: Images,
+    images: ImageManager,
     volumes: PoolVolumes,
     consoles: ConsoleHub,
-    installer: Installer,
+    installer: GuestAgentInstaller,
     keepers: Keepers,
-    disks: Disks,
-    departure: LocalDeparture,
-    rights: watch::Receiver<Rights>,
+    disks: DiskManager,
+    local_shutdown: LocalShutdown,
+    rights: watch::Receiver<HostRights>,
     port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
@@ -193,42 +193,42 @@ pub struct HostAgent {
 impl HostAgent {
     /// Starts the host agent. After this call returns, it takes over running VMs as soon as the guard answers, and
     /// makes decisions about VMs as soon as the store answers. If it fails, what runs by then ends.
-    pub async fn start(parts: AgentParts) -> Result<Self, AgentError> {
-        let stop = parts.stop.child_token();
+    pub async fn start(deps: HostAgentDeps) -> Result<Self, AgentError> {
+        let stop = deps.stop.child_token();
         let unfinished = stop.clone().drop_guard();
-        let instance = Instance::load(&parts.config.instance, instance::boot_id()?, Hardware::own())?;
-        let (rights, rights_seen) = watch::channel(Rights::default());
-        let (provisioner, networking) = open_provisioner(&parts, &instance, &stop).await?;
-        let keepers = start_keepers(&parts, &provisioner, &rights_seen, &stop);
-        let (disks, consoles) = start_disks(&parts, &provisioner, &stop);
-        let AgentParts { host, kv, cache, .. } = parts;
-        let (books, books_seen) = watch::channel(Books::default());
-        let probes = Probes::new(host, instance.life.nonce, provisioner.pools());
-        let mut inventory = Inventory::new(Arc::clone(&provisioner), probes, cache.clone(), books_seen);
-        let (load, load_seen) = watch::channel(inventory.first().await);
-        let (guard, guard_seen) = watch::channel(GuardSeen::not_yet());
-        let heartbeats = Heartbeats {
+        let instance = HostInstance::load(&deps.config.instance_file, instance::boot_id()?, HardwareIds::detect())?;
+        let (rights, rights_rx) = watch::channel(HostRights::default());
+        let (provisioner, networking) = open_provisioner(&deps, &instance, &stop).await?;
+        let keepers = start_keepers(&deps, &provisioner, &rights_rx, &stop);
+        let (disks, consoles) = start_disks(&deps, &provisioner, &stop);
+        let HostAgentDeps { host, kv, cache, .. } = deps;
+        let (usage, usage_rx) = watch::channel(HostUsage::default());
+        let probes = SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools());
+        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), probes, cache.clone(), usage_rx);
+        let (load, load_rx) = watch::channel(inventory.initial_payload().await);
+        let (guard, guard_rx) = watch::channel(GuardHealth::initial());
+        let heartbeats = HeartbeatTask {
             host,
             instance,
             kv: Arc::clone(&kv),
             cache: cache.clone(),
-            capacity: parts.config.capacity.own(),
-            load: load_seen,
+            capacity: deps.config.capacity.local_capacity(),
+            payload: load_rx,
             rights,
-            guard: guard_seen,
+            guard: guard_rx,
             stop: stop.clone(),
-            complained: None,
+            last_warning: None,
         };
-        let installer = Installer::new(provisioner.config.guest_agent.clone());
-        let (vms, told) = Vms::new(vms::Parts {
+        let installer = GuestAgentInstaller::new(provisioner.config.guest_agent.clone());
+        let (vms, events) = VmManager::new(vms::VmManagerDeps {
             host,
             kv,
             cache,
             provisioner: Arc::clone(&provisioner),
-            rights: rights_seen.clone(),
-            voters: parts.voters,
-            tls: parts.tls,
-            books,
+            rights: rights_rx.clone(),
+            voters: deps.voters,
+            tls: deps.tls,
+            usage,
             consoles: consoles.clone(),
             installer: installer.clone(),
             keepers: keepers.clone(),
@@ -236,28 +236,28 @@ impl HostAgent {
         });
         let link = GuardLink {
             kvm: provisioner.kvm.clone(),
-            rights: rights_seen.clone(),
-            told: vms.teller(),
+            rights: rights_rx.clone(),
+            event_sender: vms.event_sender(),
             guard,
             stop: stop.clone(),
         };
-        let teller = vms.teller();
+        let event_sender = vms.event_sender();
         let tasks = vec![
             networking,
-            parts.control.spawn(task::boxed(keep_session(link, heartbeats))),
-            task::spawn(inventory.keep(load, stop.clone())),
-            task::spawn(vms.run(told)),
+            deps.control.spawn(task::boxed(run_session_tasks(link, heartbeats))),
+            task::spawn(inventory.run(load, stop.clone())),
+            task::spawn(vms.run(events)),
         ];
         unfinished.disarm();
         Ok(Self {
             images: provisioner.images.clone(),
-            volumes: PoolVolumes::new(&provisioner, teller.clone()),
+            volumes: PoolVolumes::new(&provisioner, event_sender.clone()),
             consoles,
             installer,
             keepers,
             disks,
-            departure: LocalDeparture(teller),
-            rights: rights_seen,
+            local_shutdown: LocalShutdown(event_sender),
+            rights: rights_rx,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
             tasks,
@@ -270,7 +270,7 @@ impl HostAgent {
     }
 
     /// Gives guests the plasmavmc-agent of this host.
-    pub fn installer(&self) -> Installer {
+    pub fn installer(&self) -> GuestAgentInstaller {
         self.installer.clone()
     }
 
@@ -280,16 +280,16 @@ impl HostAgent {
     }
 
     /// The layers of the disks on this host.
-    pub fn disks(&self) -> Disks {
+    pub fn disks(&self) -> DiskManager {
         self.disks.clone()
     }
 
-    pub fn departure(&self) -> LocalDeparture {
-        self.departure.clone()
+    pub fn local_shutdown(&self) -> LocalShutdown {
+        self.local_shutdown.clone()
     }
 
     /// The images in the pools of this host.
-    pub fn images(&self) -> Images {
+    pub fn images(&self) -> ImageManager {
         self.images.clone()
     }
 
@@ -304,7 +304,7 @@ impl HostAgent {
     }
 
     /// The session and the lease of this host.
-    pub fn rights(&self) -> watch::Receiver<Rights> {
+    pub fn rights(&self) -> watch::Receiver<HostRights> {
         self.rights.clone()
     }
 
@@ -316,48 +316,52 @@ impl HostAgent {
             let _ = task.await;
         }
         // Last, because a download from a silent publisher ends late.
-        self.images.ended().await;
+        self.images.wait_stopped().await;
     }
 }
 
-fn start_disks(parts: &AgentParts, provisioner: &Arc<Provisioner>, stop: &CancellationToken) -> (Disks, ConsoleHub) {
-    let machines = ConsoleHub::sampling(stop.clone());
-    let disks = Disks {
-        host: parts.host,
-        store: Store::new(Arc::clone(&parts.kv), parts.cache.clone()),
+fn start_disks(
+    deps: &HostAgentDeps,
+    provisioner: &Arc<Provisioner>,
+    stop: &CancellationToken,
+) -> (DiskManager, ConsoleHub) {
+    let machines = ConsoleHub::with_sampler(stop.clone());
+    let disks = DiskManager {
+        host: deps.host,
+        store: Store::new(Arc::clone(&deps.kv), deps.cache.clone()),
         context: Arc::clone(&provisioner.disks),
         machines: Arc::clone(&machines.machines),
-        tls: Arc::clone(&parts.tls),
+        tls: Arc::clone(&deps.tls),
     };
     // It may end at any step, as the process may.
-    task::spawn(stop.clone().run_until_cancelled_owned(disks.clone().keep_tidy()));
+    task::spawn(stop.clone().run_until_cancelled_owned(disks.clone().run_maintenance()));
     (disks, machines)
 }
 
 fn start_keepers(
-    parts: &AgentParts,
+    deps: &HostAgentDeps,
     provisioner: &Arc<Provisioner>,
-    rights: &watch::Receiver<Rights>,
+    rights: &watch::Receiver<HostRights>,
     stop: &CancellationToken,
 ) -> Keepers {
-    Keepers::start(plasmavmc_disks::replicas::Parts {
-        host: parts.host,
-        kv: Arc::clone(&parts.kv),
-        cache: parts.cache.clone(),
+    Keepers::start(plasmavmc_disks::replicas::KeeperDeps {
+        host: deps.host,
+        kv: Arc::clone(&deps.kv),
+        cache: deps.cache.clone(),
         context: Arc::clone(&provisioner.disks),
         rights: rights.clone(),
-        tls: Arc::clone(&parts.tls),
+        tls: Arc::clone(&deps.tls),
         stop: stop.clone(),
     })
 }
 
 /// Opens what prepares VMs for their start. Also returns the task that keeps their networks.
 async fn open_provisioner(
-    parts: &AgentParts,
-    instance: &Instance,
+    deps: &HostAgentDeps,
+    instance: &HostInstance,
     stop: &CancellationToken,
 ) -> Result<(Arc<Provisioner>, JoinHandle<()>), AgentError> {
-    let AgentParts {
+    let HostAgentDeps {
         host,
         kv,
         cache,
@@ -365,15 +369,15 @@ async fn open_provisioner(
         config,
         tls,
         ..
-    } = parts;
-    let catalogue = Catalogue::load(config.images.as_deref())?;
-    let directory = config.state.join("networks");
-    let (networks, networking) = Networks::start(*host, cache.clone(), directory, stop.clone());
+    } = deps;
+    let catalogue = Catalogue::load(config.image_catalogue.as_deref())?;
+    let directory = config.state_dir.join("networks");
+    let (networks, networking) = HostNetworks::start(*host, cache.clone(), directory, stop.clone());
     let (pools, storage) = (
-        Arc::new(Pools::new(config.pools.clone(), &config.state)),
-        Storage::default(),
+        Arc::new(Pools::new(config.pools.clone(), &config.state_dir)),
+        StorageMonitor::default(),
     );
-    let images = Images::start(plasmavmc_disks::images::Parts {
+    let images = ImageManager::start(plasmavmc_disks::images::ImageManagerDeps {
         host: *host,
         kv: Arc::clone(kv),
         cache: cache.clone(),
@@ -388,16 +392,23 @@ async fn open_provisioner(
         host: *host,
         instance: instance.clone(),
     };
-    let prepares = Prepares {
+    let provisioner_deps = ProvisionerDeps {
         pools,
         storage,
         networks,
         images,
     };
-    let opened = Provisioner::open(Arc::clone(kvm), config.clone(), claimant, cache.clone(), prepares).await?;
+    let opened = Provisioner::open(
+        Arc::clone(kvm),
+        config.clone(),
+        claimant,
+        cache.clone(),
+        provisioner_deps,
+    )
+    .await?;
     Ok((Arc::new(opened), networking))
 }
 
-async fn keep_session(link: GuardLink, heartbeats: Heartbeats) {
+async fn run_session_tasks(link: GuardLink, heartbeats: HeartbeatTask) {
     tokio::join!(link.run(), heartbeats.run());
 }

@@ -18,24 +18,24 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::SeedDisk;
 use plasmavmc_kvm::tap::tap_name;
 use plasmavmc_net::seed::{Seed, SeedNic, smbios_serial};
-use plasmavmc_net::{Applied, Guest, Host, PrivateNet, VlanNet, Wanted, uplink};
-use plasmavmc_store::chain::chain;
+use plasmavmc_net::{DesiredNetworks, GuestNic, HostNetwork, NetworkReport, PrivateNet, VlanNet, uplink};
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, peers, task};
 use plasmavmc_types::{
-    Address, HostId, NetworkAddress, NetworkKind, Nic, NicNetwork, Private, ShortName, VmId, VmSpec,
+    Address, HostId, NetworkAddress, NetworkKind, Nic, NicNetwork, PrivateNetwork, ShortName, VmId, VmSpec,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::facts;
+use super::inventory;
 
 /// Making links and loading rules takes a fraction of a second.
-const READY_WITHIN: Duration = Duration::from_secs(10);
-const TRY_AGAIN: Duration = Duration::from_secs(5);
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
-const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a VM cannot be connected to its networks now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -43,64 +43,64 @@ pub enum NetworkError {
     #[error("cannot set up network {network} on this host: {why}")]
     Refused { network: ShortName, why: String },
     #[error("this host has no bridge for network {0} and no other network card for its VLAN")]
-    NoCard(ShortName),
+    NoUplink(ShortName),
     #[error("cannot set up the networks of this host: {0}")]
     Failed(String),
-    #[error("network setup on this host timed out after {} s", READY_WITHIN.as_secs())]
-    Late,
+    #[error("network setup on this host timed out after {} s", READY_TIMEOUT.as_secs())]
+    TimedOut,
 }
 
 /// The VMs on this host that have a QEMU, with the specifications that it has now.
-pub type Running = BTreeMap<VmId, Arc<VmSpec>>;
+pub type RunningSpecs = BTreeMap<VmId, Arc<VmSpec>>;
 
 /// What was applied last, and what came of it.
 #[derive(Debug, Clone, PartialEq)]
-struct State {
-    wanted: Wanted,
-    outcome: Result<Applied, String>,
+struct NetworkApplyState {
+    desired_state: DesiredNetworks,
+    outcome: Result<NetworkReport, String>,
 }
 
 /// The networks of this host. Clones share everything.
 #[derive(Debug, Clone)]
-pub struct Networks {
+pub struct HostNetworks {
     host: HostId,
     cache: Cache,
-    state: watch::Receiver<State>,
+    state: watch::Receiver<NetworkApplyState>,
     port_warnings: watch::Sender<Vec<String>>,
-    running: watch::Sender<Running>,
+    running: watch::Sender<RunningSpecs>,
 }
 
 /// The task that applies changes.
-struct Keeper {
+struct NetworkReconciler {
     host: HostId,
     cache: Cache,
-    net: Host,
-    state: watch::Sender<State>,
-    addresses: Addresses,
-    running: watch::Receiver<Running>,
+    net: HostNetwork,
+    state: watch::Sender<NetworkApplyState>,
+    addresses: AddressCache,
+    running: watch::Receiver<RunningSpecs>,
 }
 
-impl Networks {
+impl HostNetworks {
     /// Starts the task that keeps the networks up to date until `stop` is cancelled. `directory` is for its files.
     pub fn start(host: HostId, cache: Cache, directory: PathBuf, stop: CancellationToken) -> (Self, JoinHandle<()>) {
-        let nothing = State {
-            wanted: Wanted::default(),
-            outcome: Ok(Applied::default()),
+        let nothing = NetworkApplyState {
+            desired_state: DesiredNetworks::default(),
+            outcome: Ok(NetworkReport::default()),
         };
         let (sender, state) = watch::channel(nothing);
-        let (running, running_seen) = watch::channel(Running::new());
-        let keeper = Keeper {
+        let (running, running_rx) = watch::channel(RunningSpecs::new());
+        let reconciler = NetworkReconciler {
             host,
             cache: cache.clone(),
-            net: Host::new(directory),
+            net: HostNetwork::new(directory),
             state: sender,
-            addresses: Addresses::default(),
-            running: running_seen,
+            addresses: AddressCache::default(),
+            running: running_rx,
         };
         let task = task::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = keeper.keep() => {}
+                () = reconciler.run() => {}
             }
         });
         let networks = Self {
@@ -114,7 +114,7 @@ impl Networks {
     }
 
     /// Takes note of the VMs that run here: a card may differ from its record until the next start.
-    pub fn note_running(&self, running: Running) {
+    pub fn set_running(&self, running: RunningSpecs) {
         self.running.send_if_modified(|known| {
             let is_new = *known != running;
             *known = running;
@@ -123,35 +123,42 @@ impl Networks {
     }
 
     /// Waits until the networks of a VM are ready for all its cards.
-    pub async fn ready(&self, vm: VmId, spec: &VmSpec) -> Result<(), NetworkError> {
-        let runs = self.running.borrow().get(&vm).cloned();
+    pub async fn wait_until_ready(&self, vm: VmId, spec: &VmSpec) -> Result<(), NetworkError> {
+        let running_spec = self.running.borrow().get(&vm).cloned();
         // The rules for the cards of a running VM are loaded already, and may differ from this specification.
         let is_new = |nic: &&Nic| {
-            runs.iter()
-                .all(|runs| runs.nics.iter().all(|known| known.name != nic.name))
+            running_spec
+                .iter()
+                .all(|running_spec| running_spec.nics.iter().all(|known| known.name != nic.name))
         };
         let (mut needed, vlans, cards) = self.cache.read(|view| {
-            let privates = spec.nics.iter().filter_map(|nic| private_of(view, nic));
+            let privates = spec.nics.iter().filter_map(|nic| private_network(view, nic));
             let privates: Vec<ShortName> = privates.map(|(name, _)| name.clone()).collect();
             let cards = spec.nics.iter().filter(|nic| nic.network != NicNetwork::User);
-            let cards = cards.filter(is_new).map(|nic| guest(view, vm, spec, nic));
-            (privates, vlans_of(view, self.host, spec), cards.collect::<Vec<_>>())
+            let cards = cards.filter(is_new).map(|nic| nic_rules(view, vm, spec, nic));
+            (
+                privates,
+                vlan_networks(view, self.host, spec),
+                cards.collect::<Vec<_>>(),
+            )
         });
-        require_cards(&vlans)?;
+        check_vlan_uplinks(&vlans)?;
         needed.extend(vlans.into_iter().map(|network| network.name));
         if needed.is_empty() {
             return Ok(());
         }
-        let is_same = |one: &Guest, other: &Guest| {
+        let is_same = |one: &GuestNic, other: &GuestNic| {
             (&one.tap, one.mac, one.is_private, &one.ports) == (&other.tap, other.mac, other.is_private, &other.ports)
         };
-        let is_known = |state: &State, card: &Guest| state.wanted.guests.iter().any(|guest| is_same(guest, card));
-        let has_all = |state: &State| cards.iter().all(|card| is_known(state, card));
+        let is_known = |state: &NetworkApplyState, card: &GuestNic| {
+            state.desired_state.guests.iter().any(|guest| is_same(guest, card))
+        };
+        let has_all = |state: &NetworkApplyState| cards.iter().all(|card| is_known(state, card));
         let mut state = self.state.clone();
-        let reached = timeout(READY_WITHIN, state.wait_for(has_all)).await;
+        let reached = timeout(READY_TIMEOUT, state.wait_for(has_all)).await;
         let state = reached
-            .map_err(|_| NetworkError::Late)?
-            .map_err(|_| NetworkError::Late)?;
+            .map_err(|_| NetworkError::TimedOut)?
+            .map_err(|_| NetworkError::TimedOut)?;
         match &state.outcome {
             Err(why) => Err(NetworkError::Failed(why.clone())),
             Ok(applied) => match needed.into_iter().find(|network| applied.refused.contains_key(network)) {
@@ -203,7 +210,7 @@ impl Networks {
 }
 
 fn seed_nic(view: &ClusterView, nic: &Nic, mtu: Option<u16>) -> SeedNic {
-    let private = private_of(view, nic).zip(nic.address);
+    let private = private_network(view, nic).zip(nic.address);
     let dhcp = SeedNic {
         mac: nic.mac,
         address: None,
@@ -226,7 +233,7 @@ fn seed_nic(view: &ClusterView, nic: &Nic, mtu: Option<u16>) -> SeedNic {
 }
 
 /// The private network that a card is connected to.
-fn private_of<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortName, &'a Private)> {
+fn private_network<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortName, &'a PrivateNetwork)> {
     let NicNetwork::Named(name) = &nic.network else {
         return None;
     };
@@ -235,7 +242,7 @@ fn private_of<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortName, &'
 }
 
 /// The VLANs that the cards of a VM are connected to on this host.
-fn vlans_of(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> {
+fn vlan_networks(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> {
     let host = view.hosts.get(&me).and_then(|host| host.record.as_ref());
     let vlans = spec.nics.iter().filter_map(|nic| {
         let NicNetwork::Named(name) = &nic.network else {
@@ -254,43 +261,46 @@ fn vlans_of(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> {
 }
 
 /// Looks for a network card for each VLAN. Without one, the VM waits for it, unless another host has one.
-fn require_cards(vlans: &[VlanNet]) -> Result<(), NetworkError> {
+fn check_vlan_uplinks(vlans: &[VlanNet]) -> Result<(), NetworkError> {
     if vlans.is_empty() {
         return Ok(());
     }
-    let facts = facts::links();
+    let facts = inventory::detect_links();
     let lacks = |network: &&VlanNet| !facts.bridges.contains(&network.bridge) && facts.uplink.is_none();
     match vlans.iter().find(lacks) {
         None => Ok(()),
-        Some(network) => Err(NetworkError::NoCard(network.name.clone())),
+        Some(network) => Err(NetworkError::NoUplink(network.name.clone())),
     }
 }
 
-impl Keeper {
-    async fn keep(mut self) {
+impl NetworkReconciler {
+    async fn run(mut self) {
         let mut revision = self.cache.revision();
         let mut retry: Option<Instant> = None;
         let mut has_applied = false;
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
             revision.borrow_and_update();
-            let wanted = self.wanted().await;
+            let desired = self.desired_state().await;
             let is_due = retry.is_some_and(|retry| Instant::now() >= retry);
             // An earlier server may have left what no VM needs any more. An old view may lack VMs that do need it.
-            let is_first = !has_applied && self.cache.listens_since().is_some();
-            if is_first || is_due || wanted != self.state.borrow().wanted {
+            let is_first = !has_applied && self.cache.listening_revision().is_some();
+            if is_first || is_due || desired != self.state.borrow().desired_state {
                 has_applied = true;
-                let outcome = self.net.apply(&wanted).await.map_err(|error| chain(&error));
+                let outcome = self.net.apply(&desired).await.map_err(|error| error_chain(&error));
                 if let Err(error) = &outcome {
                     tracing::warn!(%error, "failed to set up the networks of this host");
                 }
                 let again = match &outcome {
-                    Err(_) => Some(TRY_AGAIN),
+                    Err(_) => Some(RETRY_DELAY),
                     // Others may have changed the rules of this host since.
-                    Ok(_) => (wanted != Wanted::default()).then_some(LOOK_AGAIN),
+                    Ok(_) => (desired != DesiredNetworks::default()).then_some(REFRESH_INTERVAL),
                 };
                 retry = again.map(|again| Instant::now() + again);
-                self.state.send_replace(State { wanted, outcome });
+                self.state.send_replace(NetworkApplyState {
+                    desired_state: desired,
+                    outcome,
+                });
             }
             tokio::select! {
                 changed = revision.changed() => if changed.is_err() { return },
@@ -300,52 +310,59 @@ impl Keeper {
         }
     }
 
-    async fn wanted(&mut self) -> Wanted {
+    async fn desired_state(&mut self) -> DesiredNetworks {
         let running = self.running.borrow_and_update().clone();
-        let (mut wanted_here, hosts) = self.cache.read(|view| {
+        let (mut desired_local, hosts) = self.cache.read(|view| {
             // Guests must not reach the server of a witness either.
             let hosts = peers::members(view).map(|(id, _, address)| (id, address.clone()));
             (
-                wanted(view, self.host, &running, &BTreeMap::new()),
+                desired_state(view, self.host, &running, &BTreeMap::new()),
                 hosts.collect::<Vec<_>>(),
             )
         });
-        if !wanted_here.vlans.is_empty() {
-            wanted_here.uplink = uplink();
+        if !desired_local.vlans.is_empty() {
+            desired_local.uplink = uplink();
         }
         // Only tunnels need the addresses of hosts.
-        if wanted_here.privates.is_empty() {
-            return wanted_here;
+        if desired_local.private_networks.is_empty() {
+            return desired_local;
         }
         let mut addresses = BTreeMap::new();
         for (host, address) in hosts {
-            addresses.extend(self.addresses.find(address).await.map(|address| (host, address)));
+            addresses.extend(self.addresses.resolve(address).await.map(|address| (host, address)));
         }
-        Wanted {
-            uplink: wanted_here.uplink,
-            ..self.cache.read(|view| wanted(view, self.host, &running, &addresses))
+        DesiredNetworks {
+            uplink: desired_local.uplink,
+            ..self
+                .cache
+                .read(|view| desired_state(view, self.host, &running, &addresses))
         }
     }
 }
 
 /// What the VMs that are placed on this host, or migrate to it, need. `hosts` are the addresses of all hosts.
-fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<HostId, IpAddr>) -> Wanted {
+fn desired_state(
+    view: &ClusterView,
+    me: HostId,
+    running: &RunningSpecs,
+    hosts: &BTreeMap<HostId, IpAddr>,
+) -> DesiredNetworks {
     let records = view
         .vms
         .iter()
         .filter_map(|(id, vm)| Some((*id, vm, &vm.record.as_ref()?.value)));
     let records: Vec<_> = records.collect();
-    let here = records.iter().filter(|(_, vm, _)| vm.concerns(me));
+    let local = records.iter().filter(|(_, vm, _)| vm.involves_host(me));
     let mut privates: BTreeMap<ShortName, PrivateNet> = BTreeMap::new();
     let mut vlans: BTreeMap<ShortName, VlanNet> = BTreeMap::new();
     let mut guests = Vec::new();
-    for (id, _, record) in here {
-        let runs = running.get(id).map(|runs| &**runs);
+    for (id, _, record) in local {
+        let running_spec = running.get(id).map(|running_spec| &**running_spec);
         // The networks of the next start are made in advance.
-        for spec in [Some(record.spec()), runs].into_iter().flatten() {
-            let used = vlans_of(view, me, spec).into_iter();
+        for spec in [Some(record.spec()), running_spec].into_iter().flatten() {
+            let used = vlan_networks(view, me, spec).into_iter();
             vlans.extend(used.map(|network| (network.name.clone(), network)));
-            for (name, network) in spec.nics.iter().filter_map(|nic| private_of(view, nic)) {
+            for (name, network) in spec.nics.iter().filter_map(|nic| private_network(view, nic)) {
                 privates.entry(name.clone()).or_insert_with(|| PrivateNet {
                     name: name.clone(),
                     network: network.clone(),
@@ -358,22 +375,23 @@ fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<Ho
                 });
             }
         }
-        let cards = cards(record.spec(), runs).into_iter();
+        let cards = tap_nics(record.spec(), running_spec).into_iter();
         for nic in cards {
-            let has_tap = runs.is_some_and(|runs| runs.nics.iter().any(|it| it.name == nic.name));
-            guests.push((has_tap, guest(view, *id, record.spec(), nic)));
+            let has_tap =
+                running_spec.is_some_and(|running_spec| running_spec.nics.iter().any(|it| it.name == nic.name));
+            guests.push((has_tap, nic_rules(view, *id, record.spec(), nic)));
         }
     }
     for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
-        for address in record.spec().nics.iter().filter_map(Nic::reserved) {
+        for address in record.spec().nics.iter().filter_map(Nic::reserved_address) {
             if let Some(private) = privates.get_mut(&address.network) {
                 private.names.insert(address.address, record.spec().name.clone());
             }
         }
     }
-    Wanted {
-        local: hosts.get(&me).copied(),
-        privates: privates.into_values().collect(),
+    DesiredNetworks {
+        local_address: hosts.get(&me).copied(),
+        private_networks: privates.into_values().collect(),
         vlans: vlans.into_values().collect(),
         uplink: None,
         guests: with_unique_taps(guests),
@@ -382,7 +400,7 @@ fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<Ho
 
 /// Users can find card names that give the same tap name, and nft would refuse all rules of the host for that. The card
 /// that has the tap keeps its rules. The other one cannot get a tap.
-fn with_unique_taps(guests: Vec<(bool, Guest)>) -> Vec<Guest> {
+fn with_unique_taps(guests: Vec<(bool, GuestNic)>) -> Vec<GuestNic> {
     let open = guests.iter().filter(|(has_tap, _)| *has_tap);
     let mut taken: BTreeSet<String> = open.map(|(_, guest)| guest.tap.clone()).collect();
     let unique = guests
@@ -393,11 +411,14 @@ fn with_unique_taps(guests: Vec<(bool, Guest)>) -> Vec<Guest> {
 
 /// The cards of a VM that have taps. Those of its QEMU stay as they are until they are removed or QEMU ends, whatever
 /// the record says by now.
-fn cards<'a>(wanted: &'a VmSpec, runs: Option<&'a VmSpec>) -> Vec<&'a Nic> {
+fn tap_nics<'a>(desired: &'a VmSpec, running_spec: Option<&'a VmSpec>) -> Vec<&'a Nic> {
     let has_tap = |nic: &&Nic| nic.network != NicNetwork::User;
-    let present = runs.into_iter().flat_map(|runs| &runs.nics).filter(has_tap);
+    let present = running_spec
+        .into_iter()
+        .flat_map(|running_spec| &running_spec.nics)
+        .filter(has_tap);
     let mut cards: Vec<&Nic> = present.collect();
-    for nic in wanted.nics.iter().filter(has_tap) {
+    for nic in desired.nics.iter().filter(has_tap) {
         if cards.iter().all(|present| present.name != nic.name) {
             cards.push(nic);
         }
@@ -406,7 +427,7 @@ fn cards<'a>(wanted: &'a VmSpec, runs: Option<&'a VmSpec>) -> Vec<&'a Nic> {
 }
 
 /// What the rules for a card need to know.
-fn guest(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> Guest {
+fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic {
     let is_private = match &nic.network {
         // The network of a VM that ends may have been deleted.
         NicNetwork::Named(name) => view
@@ -417,12 +438,12 @@ fn guest(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> Guest {
     };
     // The address of a VM that ends may belong to another one by now.
     let is_own = |address: &NetworkAddress| view.addresses.get(address).is_none_or(|owner| owner.value == vm);
-    let address = nic.reserved().filter(is_own).map(|reserved| reserved.address);
-    let private = private_of(view, nic);
+    let address = nic.reserved_address().filter(is_own).map(|reserved| reserved.address);
+    let private = private_network(view, nic);
     // Connections to exposed ports come through the host into the private network.
     let exposed = spec.exposed_ports.iter().filter(|_| is_private);
     let exposed = exposed.map(|exposed| exposed.guest_port);
-    Guest {
+    GuestNic {
         tap: tap_name(vm, &nic.name),
         mac: nic.mac,
         name: spec.name.clone(),
@@ -431,26 +452,26 @@ fn guest(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> Guest {
             .zip(address)
             .map(|((_, private), address)| (private.number, address)),
         bandwidth_mb: nic.bandwidth_mb,
-        ports: spec.allowed_ports.as_ref().map(|allowed| allowed.with(exposed)),
+        ports: spec.allowed_ports.as_ref().map(|allowed| allowed.union(exposed)),
     }
 }
 
 /// The addresses of hosts, some of which are known by name only, and when they were looked up.
 #[derive(Debug, Default)]
-struct Addresses(BTreeMap<Address, (Option<IpAddr>, Instant)>);
+struct AddressCache(BTreeMap<Address, (Option<IpAddr>, Instant)>);
 
-impl Addresses {
-    async fn find(&mut self, address: Address) -> Option<IpAddr> {
+impl AddressCache {
+    async fn resolve(&mut self, address: Address) -> Option<IpAddr> {
         let last = self.0.get(&address).copied();
         if let Some((known, at)) = last {
             // A host may get another address from its router.
-            let lasts = if known.is_some() { LOOK_AGAIN } else { TRY_AGAIN };
+            let lasts = if known.is_some() { REFRESH_INTERVAL } else { RETRY_DELAY };
             if at.elapsed() < lasts {
                 return known;
             }
         }
         let known = last.and_then(|(known, _)| known);
-        let resolved = timeout(RESOLVE_WITHIN, tokio::net::lookup_host(address.as_str())).await;
+        let resolved = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;
         let found: Vec<IpAddr> = resolved
             .ok()
             .and_then(Result::ok)

@@ -9,30 +9,30 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use plasmavmc_disks::pools::identity::PoolError;
-use plasmavmc_disks::pools::storage::{Place, Silence, Storage};
+use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor, StorageUnresponsive};
 use plasmavmc_disks::pools::{Pools, remove_all};
-use plasmavmc_kvm::images::{check_unused, layers, size_for_people};
-use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::images::{check_unused, display_size, layers};
+use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::{PoolName, VmId, Volume};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
 use super::prepare::Provisioner;
-use super::vms::News;
+use super::vms::HostEvent;
 
 /// Clones share everything.
 #[derive(Debug, Clone)]
 pub struct PoolVolumes {
     pools: Arc<Pools>,
-    storage: Storage,
+    storage: StorageMonitor,
     /// To the VMs of this host.
-    news: mpsc::Sender<News>,
+    event_sender: mpsc::Sender<HostEvent>,
 }
 
 /// A volume in a pool of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct VolumeFileInfo {
     pub volume: Volume,
     /// The VM that it was created for.
     pub vm: VmId,
@@ -45,35 +45,35 @@ pub struct Found {
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     #[error(transparent)]
-    Used(#[from] Refused),
+    InUse(#[from] PreflightError),
     #[error(transparent)]
-    Silent(#[from] Silence),
+    Unresponsive(#[from] StorageUnresponsive),
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error("access to the pool was interrupted: try again")]
-    Stopped(#[from] JoinError),
+    Interrupted(#[from] JoinError),
 }
 
 impl PoolVolumes {
-    pub fn new(provisioner: &Provisioner, news: mpsc::Sender<News>) -> Self {
+    pub fn new(provisioner: &Provisioner, event_sender: mpsc::Sender<HostEvent>) -> Self {
         Self {
             pools: Arc::clone(&provisioner.pools),
             storage: provisioner.storage.clone(),
-            news,
+            event_sender,
         }
     }
 
     /// The volumes in one pool or in all pools, and why those of other pools are missing.
-    pub async fn list(&self, only: Option<&PoolName>) -> (Vec<Found>, Vec<VolumeError>) {
-        let is_meant = |name: &PoolName| only.is_none_or(|only| only == name);
-        let pools = self.pools.places().filter(|(name, _)| is_meant(name));
-        let looks = pools.map(|(name, place)| {
+    pub async fn list(&self, only: Option<&PoolName>) -> (Vec<VolumeFileInfo>, Vec<VolumeError>) {
+        let is_selected = |name: &PoolName| only.is_none_or(|only| only == name);
+        let pools = self.pools.locations().filter(|(name, _)| is_selected(name));
+        let scans = pools.map(|(name, location)| {
             let pool = name.clone();
-            self.within(name, place, move |directory| look(&pool, directory))
+            self.run_in_pool(name, location, move |directory| scan_volumes(&pool, directory))
         });
         let (mut found, mut missing) = (Vec::new(), Vec::new());
-        for looked in join_all(looks).await {
-            match looked {
+        for scanned in join_all(scans).await {
+            match scanned {
                 Ok(volumes) => found.extend(volumes),
                 Err(error) => missing.push(error),
             }
@@ -83,35 +83,35 @@ impl PoolVolumes {
 
     /// Whether this host has a volume. Refuses one that a QEMU has open.
     pub async fn has_unused(&self, volume: &Volume, vm: VmId) -> Result<bool, VolumeError> {
-        let Some(place) = self.pools.place_of(&volume.pool) else {
+        let Some(location) = self.pools.location(&volume.pool) else {
             return Ok(false);
         };
-        let path = place.directory.join(volume.file_name(vm));
+        let path = location.directory.join(volume.file_name(vm));
         let file = path.clone();
-        let look = move |_: &Path| match file.symlink_metadata() {
+        let exists = move |_: &Path| match file.symlink_metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             found => found.map(|found| found.is_file()),
         };
-        if !self.within(&volume.pool, place, look).await? {
+        if !self.run_in_pool(&volume.pool, location, exists).await? {
             return Ok(false);
         }
         let checked = check_unused(&path).await;
-        checked.map_err(|reason| Refused::new("it", reason))?;
+        checked.map_err(|reason| PreflightError::new("it", reason))?;
         Ok(true)
     }
 
     /// Removes a volume, unless the caller has stopped waiting. With the last disk of a VM that is gone, its UEFI
     /// variables and the state of its TPM are removed, too.
-    pub async fn remove(&self, volume: &Volume, vm: VmId, is_gone: bool) -> Result<(), VolumeError> {
-        let Some(place) = self.pools.place_of(&volume.pool) else {
+    pub async fn remove(&self, volume: &Volume, vm: VmId, is_vm_deleted: bool) -> Result<(), VolumeError> {
+        let Some(location) = self.pools.location(&volume.pool) else {
             return Ok(());
         };
         // A thread that hung with its storage must not go on later: a VM may need the volume by then.
-        let is_late = CancellationToken::new();
-        let _ends = is_late.clone().drop_guard();
+        let cancelled = CancellationToken::new();
+        let _ends = cancelled.clone().drop_guard();
         let (file, pool) = (volume.file_name(vm), volume.pool.clone());
         let remove = move |directory: &Path| {
-            if is_late.is_cancelled() {
+            if cancelled.is_cancelled() {
                 return Ok(());
             }
             let removed = match fs::remove_file(directory.join(&file)) {
@@ -121,32 +121,32 @@ impl PoolVolumes {
             };
             removed?;
             layers::remove_all(&directory.join(&file))?;
-            match is_gone && !has_disk(&pool, directory, vm)? && !is_late.is_cancelled() {
+            match is_vm_deleted && !has_disk(&pool, directory, vm)? && !cancelled.is_cancelled() {
                 true => remove_all(directory, vm),
                 false => Ok(()),
             }
         };
-        self.within(&volume.pool, place, remove).await
+        self.run_in_pool(&volume.pool, location, remove).await
     }
 
     /// Lets the VM have a new volume with the name of one that was deleted. Otherwise it would wait for the old one.
-    pub async fn forget(&self, volume: Volume, vm: VmId) {
+    pub async fn notify_deleted(&self, volume: Volume, vm: VmId) {
         // An error means that the host agent has stopped.
-        let _ = self.news.send(News::VolumeDeleted { vm, volume }).await;
+        let _ = self.event_sender.send(HostEvent::VolumeDeleted { vm, volume }).await;
     }
 
     /// Works in the directory of a pool, on a thread that may hang with its storage.
-    async fn within<T: Send + 'static>(
+    async fn run_in_pool<T: Send + 'static>(
         &self,
         pool: &PoolName,
-        place: Place,
+        location: StorageLocation,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, VolumeError> {
-        let places = [place];
-        self.storage.answers(&places).await?;
+        let locations = [location];
+        self.storage.check_responsive(&locations).await?;
         let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
         let works = tokio::task::spawn_blocking(move || {
-            let directory = pools.mounted(&pool)?;
+            let directory = pools.mounted_dir(&pool)?;
             work(directory).map_err(|source| PoolError::Io {
                 path: directory.to_owned(),
                 pool: pool.clone(),
@@ -154,7 +154,7 @@ impl PoolVolumes {
             })
         });
         tokio::select! {
-            silence = self.storage.falls_silent(&places) => Err(silence.into()),
+            silence = self.storage.wait_unresponsive(&locations) => Err(silence.into()),
             worked = works => Ok(worked??),
         }
     }
@@ -162,7 +162,7 @@ impl PoolVolumes {
 
 fn has_disk(pool: &PoolName, directory: &Path, vm: VmId) -> io::Result<bool> {
     for entry in fs::read_dir(directory)? {
-        let found = Volume::of_file(pool, &entry?.file_name().to_string_lossy());
+        let found = Volume::from_file_name(pool, &entry?.file_name().to_string_lossy());
         if found.is_some_and(|(volume, of)| of == vm && !volume.is_uefi_vars()) {
             return Ok(true);
         }
@@ -170,11 +170,11 @@ fn has_disk(pool: &PoolName, directory: &Path, vm: VmId) -> io::Result<bool> {
     Ok(false)
 }
 
-fn look(pool: &PoolName, directory: &Path) -> io::Result<Vec<Found>> {
+fn scan_volumes(pool: &PoolName, directory: &Path) -> io::Result<Vec<VolumeFileInfo>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let Some((volume, vm)) = Volume::of_file(pool, &entry.file_name().to_string_lossy()) else {
+        let Some((volume, vm)) = Volume::from_file_name(pool, &entry.file_name().to_string_lossy()) else {
             continue;
         };
         // The file may have been removed in the meantime.
@@ -182,10 +182,10 @@ fn look(pool: &PoolName, directory: &Path) -> io::Result<Vec<Found>> {
         let Some(used_bytes) = layers::used_bytes(&entry.path()).ok().filter(|_| is_file) else {
             continue;
         };
-        found.push(Found {
+        found.push(VolumeFileInfo {
             volume,
             vm,
-            size_bytes: size_for_people(&entry.path()).ok(),
+            size_bytes: display_size(&entry.path()).ok(),
             used_bytes,
         });
     }

@@ -16,35 +16,36 @@ use std::time::Duration;
 
 use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_disks::context::{DiskContext, StorageError, sentence};
-use plasmavmc_disks::files::HostFiles as NamedFiles;
-use plasmavmc_disks::images::{CopyError, Images};
+use plasmavmc_disks::context::{DiskContext, StorageError, join_refusals};
+use plasmavmc_disks::files::HostFilePolicy as NamedFiles;
+use plasmavmc_disks::images::{ImageCopyError, ImageManager};
+use plasmavmc_disks::locks::VmDiskLocks;
 use plasmavmc_disks::pools::Pools;
 use plasmavmc_disks::pools::identity::PoolError;
-use plasmavmc_disks::pools::storage::{Silence, Storage};
-use plasmavmc_disks::turns::Turns;
+use plasmavmc_disks::pools::storage::{StorageMonitor, StorageUnresponsive};
 use plasmavmc_guard::wire::Lease;
-use plasmavmc_kvm::argv::{HostFacts, Incoming, Placed, PlacedImage, UefiFirmwares, cpu_model};
+use plasmavmc_kvm::argv::{IncomingLayout, QemuCapabilities, ResolvedImage, UefiFirmwares, VmResources, cpu_model};
 use plasmavmc_kvm::images::{ImageError, QemuImg};
-use plasmavmc_kvm::machine::{Host, MachineError, StartPlan, is_refusal};
-use plasmavmc_kvm::preflight::{HostFiles, Programs};
-use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, is_permanent_error};
+use plasmavmc_kvm::preflight::{HostFiles, QemuPrograms};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_kvm::{accel, preflight};
 use plasmavmc_net::NetError;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{
-    AttemptId, CardName, Cdrom, Disk, Firmware, Generation, Incarnation, Processor, ShortName, VmId, VmSpec, Volume,
+    AttemptId, Cdrom, Disk, Firmware, Generation, Incarnation, InterfaceName, Processor, ShortName, VmId, VmSpec,
+    Volume,
 };
 
 use super::claims::{ClaimError, Claimant};
 use super::migration::MigrationError;
-use super::networks::{NetworkError, Networks};
-use super::volumes::{find_volumes, protect_bases, with_layers};
+use super::networks::{HostNetworks, NetworkError};
+use super::volumes::{check_volumes_exist, protect_base_images, with_layers};
 use super::{AgentConfig, claims};
 
 /// Limits the wait for hanging storage when only the files of a deleted VM are removed.
-const FORGET_WITHIN: Duration = Duration::from_secs(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Everything that is needed to start VMs on a host.
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub struct Provisioner {
     pub config: AgentConfig,
     pub(super) uefi: UefiFirmwares,
     claimant: Arc<Claimant>,
-    pub(super) networks: Networks,
+    pub(super) networks: HostNetworks,
 }
 
 impl std::ops::Deref for Provisioner {
@@ -66,16 +67,16 @@ impl std::ops::Deref for Provisioner {
 
 /// The parts of the host agent that prepare what VMs need.
 #[derive(Debug)]
-pub struct Prepares {
+pub struct ProvisionerDeps {
     pub pools: Arc<Pools>,
-    pub storage: Storage,
-    pub networks: Networks,
-    pub images: Images,
+    pub storage: StorageMonitor,
+    pub networks: HostNetworks,
+    pub images: ImageManager,
 }
 
 /// One start of a VM.
 #[derive(Debug, Clone)]
-pub struct Start {
+pub struct StartAttempt {
     pub id: VmId,
     pub attempt: AttemptId,
     /// Its incarnation, if it is leased.
@@ -84,29 +85,29 @@ pub struct Start {
     pub generation: Generation,
     pub spec: VmSpec,
     /// The volumes that were already created for it.
-    pub made: BTreeSet<Volume>,
+    pub created_volumes: BTreeSet<Volume>,
 }
 
-impl Start {
+impl StartAttempt {
     /// The same start, reduced to these disks, to add them to a running VM.
-    pub fn with_disks(&self, is_meant: impl Fn(&Disk) -> bool) -> Result<Self, StartError> {
-        self.reduced(is_meant, |_| false)
+    pub fn with_disks(&self, is_selected: impl Fn(&Disk) -> bool) -> Result<Self, StartError> {
+        self.with_devices(is_selected, |_| false)
     }
 
     /// The same start, reduced to one CD-ROM drive.
     pub fn with_drive(&self, name: &ShortName) -> Result<Self, StartError> {
-        self.reduced(|_| false, |cdrom| cdrom.name == *name)
+        self.with_devices(|_| false, |cdrom| cdrom.name == *name)
     }
 
-    fn reduced(
+    fn with_devices(
         &self,
-        is_disk_meant: impl Fn(&Disk) -> bool,
-        is_drive_meant: impl Fn(&Cdrom) -> bool,
+        keep_disk: impl Fn(&Disk) -> bool,
+        keep_drive: impl Fn(&Cdrom) -> bool,
     ) -> Result<Self, StartError> {
         let spec = self.spec.edit(|fields| {
-            fields.disks.retain(is_disk_meant);
+            fields.disks.retain(keep_disk);
             fields.boot_order.clear();
-            fields.cdroms.retain(is_drive_meant);
+            fields.cdroms.retain(keep_drive);
             fields.nics.clear();
             fields.direct_boot = None;
             // Its QEMU already has the UEFI variables and the TPM.
@@ -122,15 +123,15 @@ impl Start {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A person has to change something first; a retry does not help.
-    #[error("{}", sentence(.0))]
-    Refused(Vec<Refused>),
+    #[error("{}", join_refusals(.0))]
+    Refused(Vec<PreflightError>),
     #[error(transparent)]
-    Accelerator(#[from] accel::Refusal),
+    Accelerator(#[from] accel::AccelSelectionError),
     #[error(transparent)]
     Taps(#[from] TapError),
     #[error("cannot connect the VM to network card {card} of this host")]
-    Card {
-        card: CardName,
+    Uplink {
+        card: InterfaceName,
         #[source]
         source: NetError,
     },
@@ -138,11 +139,11 @@ pub enum StartError {
         "the VM is attached directly to network card {card} of this host, and the rules of such a \
          link cannot be changed while it is in use"
     )]
-    Linked { card: CardName },
+    DirectlyAttached { card: InterfaceName },
     #[error(transparent)]
     Networks(#[from] NetworkError),
     #[error(transparent)]
-    Copy(#[from] CopyError),
+    ImageCopy(#[from] ImageCopyError),
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(
@@ -151,15 +152,15 @@ pub enum StartError {
          to start with a new disk",
         path.display()
     )]
-    VolumeGone { volume: Volume, path: PathBuf },
+    VolumeMissing { volume: Volume, path: PathBuf },
     #[error("{volume} cannot be taken over from VM {from}: {why}")]
-    NotKept {
+    KeptVolumeUnavailable {
         volume: Volume,
         from: String,
         why: &'static str,
     },
     #[error("disk replication: {0}")]
-    Copies(String),
+    Replication(String),
     #[error(transparent)]
     Migration(#[from] MigrationError),
     #[error("cannot claim the disks of the VM")]
@@ -167,13 +168,13 @@ pub enum StartError {
     #[error("cannot prepare the disks: {0}")]
     Image(ImageError),
     #[error("cannot test the accelerator: {0}")]
-    Trial(#[from] accel::TrialError),
+    AcceleratorProbe(#[from] accel::TrialError),
     #[error(transparent)]
     KvmLost(accel::AccelError),
     #[error("{0}; waiting for the storage to recover")]
-    Silent(#[from] Silence),
-    #[error("preparing the VM timed out after {} s", .within.as_secs())]
-    NotReady { within: Duration },
+    StorageUnresponsive(#[from] StorageUnresponsive),
+    #[error("preparing the VM timed out after {} s", .timeout.as_secs())]
+    TimedOut { timeout: Duration },
     #[error(transparent)]
     Machine(MachineError),
 }
@@ -182,25 +183,40 @@ impl StartError {
     /// Whether a retry with nothing changed would fail in the same way.
     pub fn is_final(&self) -> bool {
         match self {
-            Self::Refused(refusals) => !refusals.iter().any(may_pass),
-            Self::Accelerator(_) | Self::NotKept { .. } | Self::Linked { .. } | Self::Migration(_) => true,
+            Self::Refused(refusals) => !refusals.iter().any(is_transient),
+            Self::Accelerator(_)
+            | Self::KeptVolumeUnavailable { .. }
+            | Self::DirectlyAttached { .. }
+            | Self::Migration(_) => true,
             Self::Taps(error) => !matches!(error, TapError::Io { .. }),
-            Self::Card { source, .. } => matches!(source, NetError::Missing { .. } | NetError::NotPermitted { .. }),
+            Self::Uplink { source, .. } => {
+                matches!(source, NetError::ProgramMissing { .. } | NetError::NotPermitted { .. })
+            }
             Self::Claim(error) => error.is_final(),
-            Self::Pool(_) | Self::VolumeGone { .. } | Self::Image(_) | Self::Trial(_) | Self::KvmLost(_) => false,
-            Self::Silent(_) | Self::NotReady { .. } | Self::Networks(_) | Self::Copy(_) | Self::Copies(_) => false,
+            Self::Pool(_)
+            | Self::VolumeMissing { .. }
+            | Self::Image(_)
+            | Self::AcceleratorProbe(_)
+            | Self::KvmLost(_) => false,
+            Self::StorageUnresponsive(_)
+            | Self::TimedOut { .. }
+            | Self::Networks(_)
+            | Self::ImageCopy(_)
+            | Self::Replication(_) => false,
             // QEMU may have opened its monitor briefly before it refused to start.
-            Self::Machine(MachineError::EndedAtStart { said } | MachineError::Monitor { said, .. }) => is_refusal(said),
+            Self::Machine(MachineError::ExitedAtStart { output } | MachineError::Monitor { output, .. }) => {
+                is_permanent_error(output)
+            }
             Self::Machine(error) => matches!(error, MachineError::Refused(_) | MachineError::Invalid(_)),
         }
     }
 }
 
 /// Whether the cause may go away by itself: another host's QEMU is still stopping, or a storage server is slow.
-fn may_pass(refused: &Refused) -> bool {
+fn is_transient(refused: &PreflightError) -> bool {
     matches!(
         refused.reason,
-        Reason::InUse { .. } | Reason::StorageHangs { .. } | Reason::ProgramFailed { .. }
+        PreflightReason::InUse { .. } | PreflightReason::StorageHangs { .. } | PreflightReason::ProgramFailed { .. }
     )
 }
 
@@ -208,11 +224,11 @@ impl From<StorageError> for StartError {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::Refused(refusals) => Self::Refused(refusals),
-            StorageError::Copy(error) => error.into(),
+            StorageError::ImageCopy(error) => error.into(),
             StorageError::Pool(error) => error.into(),
             StorageError::Image(error) => error.into(),
-            StorageError::Silent(error) => error.into(),
-            StorageError::Copies(why) => Self::Copies(why),
+            StorageError::Unresponsive(error) => error.into(),
+            StorageError::Replication(why) => Self::Replication(why),
         }
     }
 }
@@ -236,37 +252,37 @@ impl From<MachineError> for StartError {
 }
 
 /// Directories whose files no VM may name by their path.
-fn own_directories(kvm: &Host, config: &AgentConfig) -> Vec<PathBuf> {
+fn reserved_directories(kvm: &Hypervisor, config: &AgentConfig) -> Vec<PathBuf> {
     let pools = config.pools.values().map(|pool| pool.directory.clone());
-    pools.chain([config.state.clone(), kvm.vms.clone()]).collect()
+    pools.chain([config.state_dir.clone(), kvm.vms.clone()]).collect()
 }
 
 impl Provisioner {
     pub async fn open(
-        kvm: Arc<Host>,
+        kvm: Arc<Hypervisor>,
         config: AgentConfig,
         claimant: Claimant,
         cache: Cache,
-        parts: Prepares,
-    ) -> Result<Self, Refused> {
-        let Prepares {
+        deps: ProvisionerDeps,
+    ) -> Result<Self, PreflightError> {
+        let ProvisionerDeps {
             pools,
             storage,
             networks,
             images,
-        } = parts;
+        } = deps;
         let qemu_img = QemuImg::find(config.qemu_img.as_deref()).await?;
         let disks = DiskContext {
             files: NamedFiles {
-                allow: config.files.clone(),
-                never: own_directories(&kvm, &config),
+                allow: config.allowed_dirs.clone(),
+                deny: reserved_directories(&kvm, &config),
             },
             pools,
             storage,
             kvm,
             qemu_img,
             cache,
-            turns: Turns::default(),
+            vm_locks: VmDiskLocks::default(),
             images,
             storage_address: config.storage_address,
             resync_mb: config.resync_mb,
@@ -282,53 +298,53 @@ impl Provisioner {
     }
 
     /// The accelerator that this host has for such a VM, with the reason.
-    pub async fn accelerator_for(&self, spec: &VmSpec) -> Result<accel::Verdict, StartError> {
+    pub async fn accelerator_for(&self, spec: &VmSpec) -> Result<accel::AccelProbe, StartError> {
         let kvm = plasmavmc_kvm::argv::Accelerator::Kvm;
-        let question = accel::Question {
+        let question = accel::ProbeTarget {
             program: self.kvm.qemu.program(),
             machine: spec.machine.as_str(),
             cpu: cpu_model(spec, None, kvm),
         };
-        let memory = self.config.state.join("accelerator.json");
-        match accel::probe(self.config.accelerator, question, &memory).await {
+        let cache_file = self.config.state_dir.join("accelerator.json");
+        match accel::probe(self.config.accelerator, question, &cache_file).await {
             Ok(verdict) => Ok(verdict),
             Err(accel::AccelError::Refused(refused)) => Err(refused.into()),
-            Err(lost @ accel::AccelError::Lost(_)) => Err(StartError::KvmLost(lost)),
+            Err(lost @ accel::AccelError::KvmStoppedWorking(_)) => Err(StartError::KvmLost(lost)),
             Err(accel::AccelError::Trial(error)) => Err(error.into()),
         }
     }
 
     pub async fn processor(&self, accelerator: accel::Accelerator) -> std::io::Result<Processor> {
-        let memory = self.config.state.join("processor.json");
-        accel::processor(self.kvm.qemu.program(), accelerator, &memory).await
+        let cache_file = self.config.state_dir.join("processor.json");
+        accel::processor(self.kvm.qemu.program(), accelerator, &cache_file).await
     }
 
     /// Prepares everything for a start of a VM whose volumes were created before. Starts nothing yet.
-    pub async fn plan(&self, start: &Start) -> Result<StartPlan, StartError> {
-        let Start { id, spec, .. } = start;
-        self.images.check_unread(*id)?;
-        let facts = self.facts(spec).await?;
-        let mut placed = self.place(start).await?;
+    pub async fn plan(&self, start: &StartAttempt) -> Result<StartPlan, StartError> {
+        let StartAttempt { id, spec, .. } = start;
+        self.images.check_disks_idle(*id)?;
+        let facts = self.host_capabilities(spec).await?;
+        let mut placed = self.resolve_paths(start).await?;
         // The claim comes before any access to a disk, because it makes another host release the disks.
         let lease = match start.leased {
             Some(incarnation) => Some(self.claim(*id, incarnation, spec).await?),
             None => None,
         };
-        placed.images = self.images(start, &facts, &placed).await?;
-        placed.uefi_vars = self.uefi_vars(start).await?;
-        self.plan_with(start, facts, placed, lease).await
+        placed.images = self.prepare_images(start, &facts, &placed).await?;
+        placed.uefi_vars = self.ensure_uefi_vars(start).await?;
+        self.finish_plan(start, facts, placed, lease).await
     }
 
     /// The same for a QEMU that waits for the memory of a VM on another host. The disks are in use there, so they are
     /// neither claimed nor grown, and only their headers are checked.
-    pub async fn plan_incoming(&self, start: &Start, incoming: Incoming) -> Result<StartPlan, StartError> {
-        let mut facts = self.facts(&start.spec).await?;
+    pub async fn plan_incoming(&self, start: &StartAttempt, incoming: IncomingLayout) -> Result<StartPlan, StartError> {
+        let mut facts = self.host_capabilities(&start.spec).await?;
         facts.cpu_model.clone_from(&incoming.cpu_model);
-        let mut placed = self.place(start).await?;
-        find_volumes(start, &placed).await?;
+        let mut placed = self.resolve_paths(start).await?;
+        check_volumes_exist(start, &placed).await?;
         // Each call waits for some seconds.
-        while let Err(error) = self.provide_isos(&start.spec).await {
-            if !matches!(error, StorageError::Copy(CopyError::UnderWay { .. })) {
+        while let Err(error) = self.ensure_isos(&start.spec).await {
+            if !matches!(error, StorageError::ImageCopy(ImageCopyError::InProgress { .. })) {
                 return Err(error.into());
             }
         }
@@ -338,33 +354,33 @@ impl Provisioner {
         placed.uefi_vars = self.incoming_uefi_vars(start).await?;
         placed.incoming = Some(incoming);
         // The guard has to know where a later host claims the VM, even if this one never gets to write its own claim.
-        let (id, pools) = (start.id, self.pools.shared_below(&start.spec));
+        let (id, pools) = (start.id, self.pools.writable_shared_dirs(&start.spec));
         let claims = tokio::task::spawn_blocking(move || claims::directories(&pools, id)).await;
-        let claims = claims.map_err(|stopped| self.stopped("access", stopped))?;
+        let claims = claims.map_err(|stopped| self.join_error("access", stopped))?;
         let claims = claims.map_err(StartError::Claim)?;
         let lease = start.leased.map(|incarnation| Lease { incarnation, claims });
-        self.plan_with(start, facts, placed, lease).await
+        self.finish_plan(start, facts, placed, lease).await
     }
 
-    async fn plan_with(
+    async fn finish_plan(
         &self,
-        start: &Start,
-        facts: HostFacts,
-        mut placed: Placed,
+        start: &StartAttempt,
+        capabilities: QemuCapabilities,
+        mut resources: VmResources,
         lease: Option<Lease>,
     ) -> Result<StartPlan, StartError> {
-        let Start { id, spec, .. } = start;
+        let StartAttempt { id, spec, .. } = start;
         // So that it can get a replica later, without a restart.
-        placed.copies = spec.can_be_replicated() && self.pools.shared_below(spec).is_empty();
-        self.networks.ready(*id, spec).await?;
+        resources.copies = spec.can_be_replicated() && self.pools.writable_shared_dirs(spec).is_empty();
+        self.networks.wait_until_ready(*id, spec).await?;
         let taps = self.networks.open_taps(*id, spec).await?;
-        let tpm = self.tpm(start).await?;
+        let tpm = self.start_tpm(start).await?;
         Ok(StartPlan {
             id: *id,
             attempt: start.attempt,
             spec: spec.clone(),
-            facts,
-            placed,
+            capabilities,
+            resources,
             taps,
             seed: self.networks.seed(*id, spec),
             tpm,
@@ -373,28 +389,33 @@ impl Provisioner {
     }
 
     /// The images of disks that are added to a running VM, or of a disc for one of its CD-ROM drives.
-    pub async fn images_of(&self, start: &Start) -> Result<Vec<PlacedImage>, StartError> {
-        let facts = self.facts(&start.spec).await?;
-        let placed = self.place(start).await?;
-        self.images(start, &facts, &placed).await
+    pub async fn hotplug_images(&self, start: &StartAttempt) -> Result<Vec<ResolvedImage>, StartError> {
+        let facts = self.host_capabilities(&start.spec).await?;
+        let placed = self.resolve_paths(start).await?;
+        self.prepare_images(start, &facts, &placed).await
     }
 
     /// Checks all images and returns them. Volumes whose wanted size has increased are grown first.
-    async fn images(&self, start: &Start, facts: &HostFacts, placed: &Placed) -> Result<Vec<PlacedImage>, StartError> {
-        find_volumes(start, placed).await?;
-        self.provide_isos(&start.spec).await?;
+    async fn prepare_images(
+        &self,
+        start: &StartAttempt,
+        facts: &QemuCapabilities,
+        placed: &VmResources,
+    ) -> Result<Vec<ResolvedImage>, StartError> {
+        check_volumes_exist(start, placed).await?;
+        self.ensure_isos(&start.spec).await?;
         self.grow_volumes(&start.spec, placed).await?;
-        self.check_bases(&start.spec).await?;
-        let images = self.check(&start.spec, facts, placed).await?;
-        protect_bases(&start.spec, placed).await;
+        self.check_backing_files(&start.spec).await?;
+        let images = self.preflight(&start.spec, facts, placed).await?;
+        protect_base_images(&start.spec, placed).await;
         Ok(images)
     }
 
-    pub(super) async fn facts(&self, spec: &VmSpec) -> Result<HostFacts, StartError> {
+    pub(super) async fn host_capabilities(&self, spec: &VmSpec) -> Result<QemuCapabilities, StartError> {
         let accelerator = self.accelerator_for(spec).await?.accelerator;
         let own = self.processor(accelerator).await.ok();
         let common = |view: &ClusterView| common_model(view, self.claimant.host, own.as_ref()?).cloned();
-        Ok(HostFacts {
+        Ok(QemuCapabilities {
             qemu: self.kvm.qemu.version(),
             accelerator,
             cpu_model: self.cache.read(common),
@@ -402,71 +423,74 @@ impl Provisioner {
         })
     }
 
-    pub(super) async fn place(&self, start: &Start) -> Result<Placed, StartError> {
-        Ok(self.disks.place(start.id, &start.spec, &start.made).await?)
+    pub(super) async fn resolve_paths(&self, start: &StartAttempt) -> Result<VmResources, StartError> {
+        Ok(self
+            .disks
+            .resolve_paths(start.id, &start.spec, &start.created_volumes)
+            .await?)
     }
 
-    pub(super) fn stopped(&self, what: &'static str, stopped: tokio::task::JoinError) -> StartError {
-        let (path, source) = (self.config.state.clone(), stopped.into());
-        StartError::Image(ImageError::Io { what, path, source })
+    pub(super) fn join_error(&self, action: &'static str, stopped: tokio::task::JoinError) -> StartError {
+        let (path, source) = (self.config.state_dir.clone(), stopped.into());
+        StartError::Image(ImageError::Io { action, path, source })
     }
 
     /// Claims the VM on a separate thread, which may hang with the storage without blocking the caller's task.
     pub async fn claim(&self, id: VmId, incarnation: Incarnation, spec: &VmSpec) -> Result<Lease, StartError> {
-        let (claimant, pools) = (Arc::clone(&self.claimant), self.pools.shared_below(spec));
+        let (claimant, pools) = (Arc::clone(&self.claimant), self.pools.writable_shared_dirs(spec));
         let claim = tokio::task::spawn_blocking(move || claimant.claim(&pools, id, incarnation));
         let claims = claim.await.map_err(|stopped| {
-            let (what, path) = ("create a claim in", self.config.state.clone());
+            let (action, path) = ("create a claim in", self.config.state_dir.clone());
             let source = stopped.into();
-            StartError::Claim(ClaimError::Io { what, path, source })
+            StartError::Claim(ClaimError::Io { action, path, source })
         })?;
         let claims = claims.map_err(StartError::Claim)?;
         Ok(Lease { incarnation, claims })
     }
 
-    pub(super) async fn check(
+    pub(super) async fn preflight(
         &self,
         spec: &VmSpec,
-        facts: &HostFacts,
-        placed: &Placed,
-    ) -> Result<Vec<PlacedImage>, StartError> {
-        let programs = Programs {
+        facts: &QemuCapabilities,
+        placed: &VmResources,
+    ) -> Result<Vec<ResolvedImage>, StartError> {
+        let programs = QemuPrograms {
             qemu: &self.kvm.qemu,
             qemu_img: &self.qemu_img,
         };
-        let checked = preflight::check(spec, programs, facts, HostFiles::own(), placed).await;
+        let checked = preflight::check(spec, programs, facts, HostFiles::local(), placed).await;
         checked.map_err(StartError::Refused)
     }
 
     /// Removes the files of a deleted VM, and any remains of its disks unless the disks are to be kept.
-    pub async fn forget(&self, id: VmId, gives_up_disks: bool) {
-        let vars = self.uefi_vars_of(id);
+    pub async fn remove_vm_files(&self, id: VmId, delete_disks: bool) {
+        let vars = self.local_uefi_vars_path(id);
         match tokio::fs::remove_file(&vars).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(file = %vars.display(), %error, "failed to remove the UEFI variables of a deleted VM");
             }
             _ => {}
         }
-        for (place, pool) in self.pools.one_by_one() {
+        for (location, pool) in self.pools.split() {
             // A thread that accesses hanging storage is blocked, and lost for other work.
-            if let Err(silence) = self.storage.answers(&[place]).await {
+            if let Err(silence) = self.storage.check_responsive(&[location]).await {
                 tracing::warn!(vm = %id, %silence, "failed to remove the files of a deleted VM");
                 continue;
             }
-            let forgets = tokio::task::spawn_blocking(move || forget_in(&pool, id, gives_up_disks));
-            if tokio::time::timeout(FORGET_WITHIN, forgets).await.is_err() {
+            let cleanup = tokio::task::spawn_blocking(move || remove_from_pools(&pool, id, delete_disks));
+            if tokio::time::timeout(CLEANUP_TIMEOUT, cleanup).await.is_err() {
                 tracing::warn!(vm = %id, "the files of a deleted VM will be removed when their pool responds");
             }
         }
     }
 }
 
-fn forget_in(pools: &Pools, id: VmId, gives_up_disks: bool) {
-    if gives_up_disks {
+fn remove_from_pools(pools: &Pools, id: VmId, delete_disks: bool) {
+    if delete_disks {
         pools.sweep(id);
     }
     for (_, pool) in pools.shared() {
-        if let Err(error) = claims::forget(pool, id) {
+        if let Err(error) = claims::remove_all(pool, id) {
             tracing::warn!(pool = %pool.display(), vm = %id, %error, "failed to remove the claims of a deleted VM");
         }
     }

@@ -9,16 +9,16 @@ use std::{fs, io};
 
 use plasmavmc_disks::context::tpm_state_name;
 use plasmavmc_kvm::images::ImageError;
-use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::tpm::Tpm;
 use plasmavmc_types::VmId;
 
-use super::prepare::{Provisioner, Start, StartError};
+use super::prepare::{Provisioner, StartAttempt, StartError};
 
 impl Provisioner {
     /// Starts the TPM for a QEMU. `None`: the VM has none.
-    pub(super) async fn tpm(&self, start: &Start) -> Result<Option<Tpm>, StartError> {
-        let Some(state) = self.tpm_state(start).await? else {
+    pub(super) async fn start_tpm(&self, start: &StartAttempt) -> Result<Option<Tpm>, StartError> {
+        let Some(state) = self.ensure_tpm_state(start).await? else {
             return Ok(None);
         };
         let tpm = Tpm::start(&state).await;
@@ -26,7 +26,7 @@ impl Provisioner {
     }
 
     /// The directory with the state of a VM's TPM, which is created if there is none.
-    pub(super) async fn tpm_state(&self, start: &Start) -> Result<Option<PathBuf>, StartError> {
+    pub(super) async fn ensure_tpm_state(&self, start: &StartAttempt) -> Result<Option<PathBuf>, StartError> {
         if !start.spec.tpm {
             return Ok(None);
         }
@@ -36,28 +36,28 @@ impl Provisioner {
         });
         let own: Vec<(PathBuf, Option<VmId>)> = own.collect();
         let Some((pool, kept_from)) = own.first().cloned() else {
-            let refused = Refused::new("tpm", Reason::NoVolume);
+            let refused = PreflightError::new("tpm", PreflightReason::NoVolume);
             return Err(StartError::Refused(vec![refused]));
         };
         // It stays in the pool in which it was created, while the VM has a disk there.
         let name = tpm_state_name(start.id);
-        let places: Vec<PathBuf> = own.iter().map(|(pool, _)| pool.join(&name)).collect();
-        let earlier = self.pools.below(&start.made).into_iter();
+        let candidates: Vec<PathBuf> = own.iter().map(|(pool, _)| pool.join(&name)).collect();
+        let earlier = self.pools.volume_locations(&start.created_volumes).into_iter();
         let earlier: Vec<PathBuf> = earlier.map(|pool| pool.directory.join(&name)).collect();
-        let kept = kept_from.filter(|_| start.made.is_empty());
+        let kept = kept_from.filter(|_| start.created_volumes.is_empty());
         let kept = kept.map(|deleted| pool.join(tpm_state_name(deleted)));
         let state = pool.join(name);
-        let wanted = state.clone();
+        let target = state.clone();
         let found = tokio::task::spawn_blocking(move || {
-            let places = (places.as_slice(), earlier.as_slice());
-            find_or_create(places, kept.as_deref(), &pool, wanted)
+            let candidates = (candidates.as_slice(), earlier.as_slice());
+            find_or_create(candidates, kept.as_deref(), &pool, target)
         });
-        let found = found.await.map_err(|stopped| self.stopped("access", stopped))?;
+        let found = found.await.map_err(|stopped| self.join_error("access", stopped))?;
         let (found, is_new) = found.map_err(|source| {
-            let (what, path) = ("make", state);
-            StartError::Image(ImageError::Io { what, path, source })
+            let (action, path) = ("make", state);
+            StartError::Image(ImageError::Io { action, path, source })
         })?;
-        if is_new && !start.made.is_empty() {
+        if is_new && !start.created_volumes.is_empty() {
             let (vm, state) = (start.id, found.display());
             tracing::warn!(%vm, %state, "TPM state not found; creating a new TPM");
         }
@@ -68,25 +68,25 @@ impl Provisioner {
 /// Returns the directory, and whether it is new. `earlier` are the places beside disks that the VM may no longer have.
 /// May hang with its storage.
 fn find_or_create(
-    (places, earlier): (&[PathBuf], &[PathBuf]),
+    (candidates, earlier): (&[PathBuf], &[PathBuf]),
     kept: Option<&Path>,
     pool: &Path,
-    wanted: PathBuf,
+    target: PathBuf,
 ) -> io::Result<(PathBuf, bool)> {
-    if let Some(found) = places.iter().find(|place| place.is_dir()) {
+    if let Some(found) = candidates.iter().find(|path| path.is_dir()) {
         return Ok((found.clone(), false));
     }
-    if let Some(left) = earlier.iter().find(|place| place.is_dir()) {
-        move_state(left, &wanted, pool)?;
-        return Ok((wanted, false));
+    if let Some(left) = earlier.iter().find(|path| path.is_dir()) {
+        move_state(left, &target, pool)?;
+        return Ok((target, false));
     }
     let kept = kept.filter(|kept| kept.is_dir());
     match kept {
-        Some(kept) => fs::rename(kept, &wanted)?,
-        None => DirBuilder::new().mode(0o700).create(&wanted)?,
+        Some(kept) => fs::rename(kept, &target)?,
+        None => DirBuilder::new().mode(0o700).create(&target)?,
     }
     File::open(pool)?.sync_all()?;
-    Ok((wanted, kept.is_none()))
+    Ok((target, kept.is_none()))
 }
 
 /// Moves a state to another pool, which may be another file system.
@@ -121,13 +121,13 @@ mod tests {
             fs::create_dir(path(name)).unwrap();
         }
         fs::write(path("old/tpm.1.state/key"), "secret").unwrap();
-        let wanted = path("new/tpm.1.state");
-        let earlier = [wanted.clone(), path("old/tpm.1.state")];
+        let target = path("new/tpm.1.state");
+        let earlier = [target.clone(), path("old/tpm.1.state")];
         for _ in 0..2 {
-            let places = (std::slice::from_ref(&wanted), earlier.as_slice());
-            let found = find_or_create(places, None, &path("new"), wanted.clone()).unwrap();
-            assert_eq!(found, (wanted.clone(), false));
-            assert_eq!(fs::read_to_string(wanted.join("key")).unwrap(), "secret");
+            let candidates = (std::slice::from_ref(&target), earlier.as_slice());
+            let found = find_or_create(candidates, None, &path("new"), target.clone()).unwrap();
+            assert_eq!(found, (target.clone(), false));
+            assert_eq!(fs::read_to_string(target.join("key")).unwrap(), "secret");
         }
         assert!(!path("old/tpm.1.state").exists());
         assert_eq!(fs::read_dir(path("new")).unwrap().count(), 1);

@@ -5,15 +5,15 @@
 
 use std::path::{Path, PathBuf};
 
-use plasmavmc_kvm::images::{ImageError, UefiVars, keep_uefi_vars};
-use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::images::{ImageError, UefiVarsOutcome, ensure_uefi_vars};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{Firmware, VmId, Volume};
 
-use super::prepare::{Provisioner, Start, StartError};
+use super::prepare::{Provisioner, StartAttempt, StartError};
 
 impl Provisioner {
     /// The file with the UEFI variables of a VM, which is created if there is none. `None`: it does not boot by UEFI.
-    pub(super) async fn uefi_vars(&self, start: &Start) -> Result<Option<PathBuf>, StartError> {
+    pub(super) async fn ensure_uefi_vars(&self, start: &StartAttempt) -> Result<Option<PathBuf>, StartError> {
         let Firmware::Uefi { secure_boot } = start.spec.firmware else {
             return Ok(None);
         };
@@ -21,20 +21,20 @@ impl Provisioner {
         let Some(firmware) = self.uefi.for_boot(secure_boot) else {
             return Ok(None);
         };
-        let on_host = self.uefi_vars_of(start.id);
-        make_directory(&on_host)?;
-        let (file, earlier) = self.uefi_vars_places(start, &on_host);
-        match keep_uefi_vars(firmware, &file, &earlier).await? {
-            UefiVars::New if !start.made.is_empty() && file != on_host => {
+        let on_host = self.local_uefi_vars_path(start.id);
+        create_parent_dir(&on_host)?;
+        let (file, earlier) = self.uefi_vars_paths(start, &on_host);
+        match ensure_uefi_vars(firmware, &file, &earlier).await? {
+            UefiVarsOutcome::New if !start.created_volumes.is_empty() && file != on_host => {
                 let (vm, file) = (start.id, file.display());
                 tracing::warn!(%vm, %file, "UEFI variables not found; creating new ones without boot entries");
             }
-            UefiVars::Kept | UefiVars::New => {}
-            UefiVars::Unfit => {
+            UefiVarsOutcome::Kept | UefiVarsOutcome::New => {}
+            UefiVarsOutcome::Incompatible => {
                 let (vm, file) = (start.id, file.display());
                 tracing::warn!(%vm, %file, "UEFI variables are incompatible with the firmware of this host; using \
                      different ones");
-                keep_uefi_vars(firmware, &on_host, &[]).await?;
+                ensure_uefi_vars(firmware, &on_host, &[]).await?;
                 return Ok(Some(on_host));
             }
         }
@@ -43,11 +43,11 @@ impl Provisioner {
 
     /// The same for a VM that migrates here. In a shared pool, its QEMU on the other host has the file open. Otherwise
     /// the variables arrive with the memory, and QEMU writes them into the new file.
-    pub(super) async fn incoming_uefi_vars(&self, start: &Start) -> Result<Option<PathBuf>, StartError> {
-        let is_in_use = |refused: &Refused| matches!(refused.reason, Reason::InUse { .. });
-        match self.uefi_vars(start).await {
+    pub(super) async fn incoming_uefi_vars(&self, start: &StartAttempt) -> Result<Option<PathBuf>, StartError> {
+        let is_in_use = |refused: &PreflightError| matches!(refused.reason, PreflightReason::InUse { .. });
+        match self.ensure_uefi_vars(start).await {
             Err(StartError::Refused(refusals)) if refusals.iter().all(is_in_use) => {
-                let (file, _) = self.uefi_vars_places(start, &self.uefi_vars_of(start.id));
+                let (file, _) = self.uefi_vars_paths(start, &self.local_uefi_vars_path(start.id));
                 Ok(Some(file))
             }
             found => found,
@@ -55,34 +55,34 @@ impl Provisioner {
     }
 
     /// Where the variables of a VM belong, and where they may still be.
-    fn uefi_vars_places(&self, start: &Start, on_host: &Path) -> (PathBuf, Vec<PathBuf>) {
+    fn uefi_vars_paths(&self, start: &StartAttempt, on_host: &Path) -> (PathBuf, Vec<PathBuf>) {
         let name = Volume::uefi_vars_file(start.id);
         let mut disks = start.spec.disks.iter();
         let first = disks.find_map(|disk| Some((self.pools.directory(&disk.own_volume()?.pool)?, disk.kept_from)));
         let file = first.map_or_else(|| on_host.to_owned(), |(pool, _)| pool.join(&name));
         // The VM may have had other disks before, or none.
-        let pools = self.pools.below(&start.made).into_iter();
+        let pools = self.pools.volume_locations(&start.created_volumes).into_iter();
         let mut earlier: Vec<PathBuf> = pools.map(|pool| pool.directory.join(&name)).collect();
         earlier.push(on_host.to_owned());
         earlier.retain(|earlier| *earlier != file);
         // With the kept disk of a deleted VM, it takes over the boot entries for this disk.
-        if let Some((pool, Some(deleted))) = first.filter(|_| start.made.is_empty()) {
+        if let Some((pool, Some(deleted))) = first.filter(|_| start.created_volumes.is_empty()) {
             earlier.push(pool.join(Volume::uefi_vars_file(deleted)));
         }
         (file, earlier)
     }
 
     /// The place of the variables on this host, for VMs without volumes.
-    pub(super) fn uefi_vars_of(&self, id: VmId) -> PathBuf {
-        self.config.state.join("uefi").join(format!("{id}.fd"))
+    pub(super) fn local_uefi_vars_path(&self, id: VmId) -> PathBuf {
+        self.config.state_dir.join("uefi").join(format!("{id}.fd"))
     }
 }
 
-fn make_directory(file: &Path) -> Result<(), StartError> {
+fn create_parent_dir(file: &Path) -> Result<(), StartError> {
     let directory = file.parent().unwrap_or(Path::new("/"));
     std::fs::create_dir_all(directory).map_err(|source| {
         StartError::Image(ImageError::Io {
-            what: "create",
+            action: "create",
             path: directory.to_owned(),
             source,
         })

@@ -6,31 +6,36 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use plasmavmc_kvm::argv::{Medium, Placed};
-use plasmavmc_kvm::images::{ImageError, VerifiedDisk, protect};
+use plasmavmc_kvm::argv::{ImageMedium, VmResources};
+use plasmavmc_kvm::images::{ImageError, VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
-use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{Disk, DiskLocation, VmId, VmSpec, Volume};
 
-use super::prepare::{Provisioner, Start, StartError};
+use super::prepare::{Provisioner, StartAttempt, StartError};
 
 impl Provisioner {
     /// Creates the volumes that were never created, after everything else about the VM has been checked.
-    pub async fn make_disks(&self, start: &Start) -> Result<(), StartError> {
-        let Start { spec, made, .. } = start;
-        let facts = self.facts(spec).await?;
+    pub async fn create_disks(&self, start: &StartAttempt) -> Result<(), StartError> {
+        let StartAttempt {
+            spec, created_volumes, ..
+        } = start;
+        let facts = self.host_capabilities(spec).await?;
         // Fails if a pool is not mounted, so that nothing is copied into an empty directory.
-        let placed = self.place(start).await?;
-        self.provide_images(spec).await?;
-        let is_new = |disk: &Disk| disk.own_volume().is_some_and(|volume| !made.contains(&volume));
+        let placed = self.resolve_paths(start).await?;
+        self.ensure_images(spec).await?;
+        let is_new = |disk: &Disk| {
+            disk.own_volume()
+                .is_some_and(|volume| !created_volumes.contains(&volume))
+        };
         let is_kept = |disk: &Disk| is_new(disk) && disk.kept_from.is_some();
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
             if let Some(deleted) = disk.kept_from {
                 // An image may still be made from it, as it was when its VM was deleted.
-                self.images.check_unread(deleted)?;
+                self.images.check_disks_idle(deleted)?;
             }
-            self.check_kept(start.id, disk, &placed).await?;
+            self.check_kept_volume(start.id, disk, &placed).await?;
         }
         if let Some(incarnation) = start.leased {
             self.claim(start.id, incarnation, spec).await?;
@@ -43,27 +48,27 @@ impl Provisioner {
             fields.disks.retain(|disk| !is_missing(disk));
         });
         let rest = rest.map_err(|invalid| StartError::Machine(MachineError::Invalid(invalid)))?;
-        self.check(&rest, &facts, &placed).await?;
-        self.check_bases(spec).await?;
+        self.preflight(&rest, &facts, &placed).await?;
+        self.check_backing_files(spec).await?;
         for (index, disk) in spec.disks.iter().enumerate().filter(|(_, disk)| is_missing(disk)) {
             if let DiskLocation::Volume { pool, .. } = &disk.location {
                 let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
-                let settled = tokio::task::spawn_blocking(move || pools.settle(&pool)).await;
-                settled.map_err(|stopped| self.stopped("mark", stopped))??;
+                let settled = tokio::task::spawn_blocking(move || pools.ensure_id(&pool)).await;
+                settled.map_err(|stopped| self.join_error("mark", stopped))??;
             }
-            failpoint::DISK.around(self.make_disk(index, disk, &placed)).await?;
+            failpoint::DISK.around(self.create_disk(index, disk, &placed)).await?;
         }
         // Last, because if an earlier step fails, the kept volumes stay available to the next VM that asks for them.
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
-            self.take_over(disk, start.id).await?;
+            self.take_over_volume(disk, start.id).await?;
         }
-        self.uefi_vars(start).await?;
-        self.tpm_state(start).await?;
+        self.ensure_uefi_vars(start).await?;
+        self.ensure_tpm_state(start).await?;
         Ok(())
     }
 
     /// Grows the volumes of a stopped VM to their wanted sizes.
-    pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &Placed) -> Result<(), StartError> {
+    pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &VmResources) -> Result<(), StartError> {
         let volumes = spec
             .disks
             .iter()
@@ -80,17 +85,17 @@ impl Provisioner {
 
     /// Removes the volumes of a deleted VM.
     pub async fn remove_disks(&self, id: VmId, volumes: BTreeSet<Volume>) -> Result<(), StartError> {
-        let places = self.pools.below(&volumes);
-        self.storage.answers(&places).await?;
+        let locations = self.pools.volume_locations(&volumes);
+        self.storage.check_responsive(&locations).await?;
         let pools = Arc::clone(&self.pools);
         let removes = tokio::task::spawn_blocking(move || pools.remove(id, &volumes));
         tokio::select! {
-            silence = self.storage.falls_silent(&places) => Err(silence.into()),
-            removed = removes => Ok(removed.map_err(|stopped| self.stopped("clear", stopped))??),
+            silence = self.storage.wait_unresponsive(&locations) => Err(silence.into()),
+            removed = removes => Ok(removed.map_err(|stopped| self.join_error("clear", stopped))??),
         }
     }
 
-    async fn make_disk(&self, index: usize, disk: &Disk, placed: &Placed) -> Result<(), StartError> {
+    async fn create_disk(&self, index: usize, disk: &Disk, placed: &VmResources) -> Result<(), StartError> {
         let field = format!("disks[{index}]");
         let location = format!("{field}.location");
         let (path, _) = placed
@@ -104,14 +109,14 @@ impl Provisioner {
                     .map_err(|refused| StartError::Refused(vec![refused]))?;
                 let base = (base, image.format);
                 let made = self.qemu_img.clone_linked(&below, path, base, Some(disk.size_mb)).await;
-                made.map_err(|error| name_field(error, &field))
+                made.map_err(|error| attribute_to_field(error, &field))
             }
             None => self.qemu_img.create(&location, path, disk.format, disk.size_mb).await,
         };
         match made {
             // Another attempt has already created it; preflight checks whether it is the right one.
-            Err(ImageError::Refused(Refused {
-                reason: Reason::Exists { .. },
+            Err(ImageError::Refused(PreflightError {
+                reason: PreflightReason::Exists { .. },
                 ..
             })) => Ok(()),
             made => Ok(made?),
@@ -120,36 +125,36 @@ impl Provisioner {
 }
 
 /// Most errors of a clone are about its base image, and already name that field. The others are about the new disk.
-fn name_field(error: ImageError, disk: &str) -> ImageError {
-    let ImageError::Refused(Refused { field, reason }) = error else {
+fn attribute_to_field(error: ImageError, disk: &str) -> ImageError {
+    let ImageError::Refused(PreflightError { field, reason }) = error else {
         return error;
     };
     let field = match reason {
-        Reason::WouldShrink { .. } => format!("{disk}.size_mb"),
-        Reason::NoSpace { .. } | Reason::Exists { .. } => format!("{disk}.location"),
+        PreflightReason::WouldShrink { .. } => format!("{disk}.size_mb"),
+        PreflightReason::NoSpace { .. } | PreflightReason::Exists { .. } => format!("{disk}.location"),
         _ => field,
     };
-    ImageError::Refused(Refused { field, reason })
+    ImageError::Refused(PreflightError { field, reason })
 }
 
 /// Fails if a volume that was created is missing. It is not created again: the guest would find a blank disk.
-pub async fn find_volumes(start: &Start, placed: &Placed) -> Result<(), StartError> {
+pub async fn check_volumes_exist(start: &StartAttempt, placed: &VmResources) -> Result<(), StartError> {
     for disk in &start.spec.disks {
         let image = placed.images.iter().find(|image| image.location == disk.location);
         let (Some(volume), Some(image)) = (disk.own_volume(), image) else {
             continue;
         };
-        let look = tokio::fs::symlink_metadata(&image.path).await;
-        if matches!(look, Err(error) if error.kind() == std::io::ErrorKind::NotFound) {
+        let metadata = tokio::fs::symlink_metadata(&image.path).await;
+        if matches!(metadata, Err(error) if error.kind() == std::io::ErrorKind::NotFound) {
             let path = image.path.clone();
-            return Err(StartError::VolumeGone { volume, path });
+            return Err(StartError::VolumeMissing { volume, path });
         }
     }
     Ok(())
 }
 
 /// Adds the layers of a disk that is in use on another host. Only its headers can be checked.
-pub async fn with_layers(placed: Placed, disk: &Disk) -> Result<Placed, StartError> {
+pub async fn with_layers(placed: VmResources, disk: &Disk) -> Result<VmResources, StartError> {
     let verified = VerifiedDisk::check(disk, &placed).await;
     let verified = verified.map_err(|refused| StartError::Refused(vec![refused]))?;
     Ok(match verified.layers() {
@@ -160,12 +165,12 @@ pub async fn with_layers(placed: Placed, disk: &Disk) -> Result<Placed, StartErr
 }
 
 /// Write-protects the base images of disks, because they must not change any more.
-pub async fn protect_bases(spec: &VmSpec, placed: &Placed) {
+pub async fn protect_base_images(spec: &VmSpec, placed: &VmResources) {
     let bases = spec.disks.iter().flat_map(|disk| &disk.backing);
     for base in bases {
         let image = placed.images.iter().find(|image| image.location == base.location);
-        if let Some(image) = image.filter(|image| image.medium == Medium::File)
-            && let Err(error) = protect(&image.path).await
+        if let Some(image) = image.filter(|image| image.medium == ImageMedium::File)
+            && let Err(error) = write_protect(&image.path).await
         {
             tracing::warn!(file = %image.path.display(), %error, "failed to write-protect a base image");
         }

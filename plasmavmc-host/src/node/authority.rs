@@ -6,34 +6,34 @@
 use plasmavmc_api::ApiError;
 use plasmavmc_identity::Authority;
 use plasmavmc_proto::node::{AuthorityRequest, AuthorityResponse};
-use plasmavmc_store::KeyStep;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::KeyRotationStep;
+use plasmavmc_store::chain::error_chain;
 
-use super::Host;
+use super::LocalNode;
 
-pub async fn answer(place: &Host, request: &AuthorityRequest) -> Result<AuthorityResponse, ApiError> {
+pub async fn handle(local: &LocalNode, request: &AuthorityRequest) -> Result<AuthorityResponse, ApiError> {
     if !request.ca_key.is_empty() {
         let offered = Authority::from_pem(&request.ca_certificate, &request.ca_key);
         let offered = offered.map_err(|problem| ApiError::Field {
             field: "ca_key".to_owned(),
             problem: format!("was rejected: {problem}"),
         })?;
-        place.backend.catch_up().await?;
-        accept(place, offered)?;
+        local.backend.catch_up().await?;
+        accept(local, offered)?;
     }
     Ok(AuthorityResponse {
-        shown: place.keys.shown().fingerprint().to_string(),
+        shown: local.keys.active().fingerprint().to_string(),
     })
 }
 
-fn accept(place: &Host, offered: Authority) -> Result<(), ApiError> {
+fn accept(local: &LocalNode, offered: Authority) -> Result<(), ApiError> {
     let fingerprint = offered.fingerprint().to_string();
     // Locked before the store is looked at, so that an earlier offer never replaces a later one.
-    let mut held = place.keys.lock();
-    let change = place.backend.cache.read(|view| view.settings().key_change);
-    if !change.is_some_and(|change| change.step == KeyStep::Offered && change.authority == fingerprint) {
+    let mut held = local.keys.lock();
+    let change = local.backend.cache.read(|view| view.settings().key_change);
+    if !change.is_some_and(|change| change.step == KeyRotationStep::Offered && change.authority == fingerprint) {
         return Err(ApiError::Contended { tries: 1 });
     }
-    held.accept(offered)
-        .map_err(|error| ApiError::CannotStoreKey(chain(&error)))
+    held.trust_next(offered)
+        .map_err(|error| ApiError::CannotStoreKey(error_chain(&error)))
 }

@@ -7,14 +7,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, future};
-use plasmavmc_api::connect::{Output, PIECE_BYTES, QUEUE, TAKEN_WITHIN, Target, first_of};
+use plasmavmc_api::connect::{
+    CHUNK_BYTES, ConnectOutputStream, ConnectTarget, QUEUE_DEPTH, WRITE_TIMEOUT, first_message,
+};
 use plasmavmc_api::console::no_connection;
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::shares::Share;
+use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::ready::shares_its_card;
+use plasmavmc_core::vms::ready::host_sharing_nic;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
 use plasmavmc_types::{HostId, VmId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -24,96 +26,100 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::Host;
+use super::LocalNode;
 
 /// How long to try to connect: a guest may still be booting.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const TRY_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What goes to the client; `None` ends the response.
-type Said = Option<Result<ConnectResponse, Status>>;
+type RelayMessage = Option<Result<ConnectResponse, Status>>;
 
 /// Connects to a guest on this host.
-pub async fn here(place: &Host, permit: Share, mut input: Streaming<ConnectRequest>) -> Result<Output, ApiError> {
-    let (first, target) = first_of(&mut input).await?;
-    let vm = place
+pub async fn handle(
+    local: &LocalNode,
+    permit: ClientPermit,
+    mut input: Streaming<ConnectRequest>,
+) -> Result<ConnectOutputStream, ApiError> {
+    let (first, target) = first_message(&mut input).await?;
+    let vm = local
         .backend
         .cache
-        .read(|view| place.backend.find_vm(view, &first.id))?;
+        .read(|view| local.backend.find_vm(view, &first.id))?;
     // Errors name the VM.
-    let id = place.backend.cache.read(|view| view.vm_name(vm));
-    open(place, permit, vm, target, ConnectRequest { id, ..first }, input).await
+    let id = local.backend.cache.read(|view| view.vm_name(vm));
+    open(local, permit, vm, target, ConnectRequest { id, ..first }, input).await
 }
 
 async fn open(
-    place: &Host,
-    permit: Share,
+    local: &LocalNode,
+    permit: ClientPermit,
     vm: VmId,
-    target: Target,
+    target: ConnectTarget,
     first: ConnectRequest,
     input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin + Send + 'static,
-) -> Result<Output, ApiError> {
-    let called = first.id.clone();
+) -> Result<ConnectOutputStream, ApiError> {
+    let vm_name = first.id.clone();
     // Without its QEMU, the address could lead to a machine outside of the cluster. The console ends with QEMU.
-    let attached = place.consoles.attach(vm);
-    let mut attached = attached.map_err(|error| no_connection(&called, &error.to_string()))?;
-    let stop = place.backend.stop.clone();
+    let attached = local.consoles.attach(vm);
+    let mut attached = attached.map_err(|error| no_connection(&vm_name, &error.to_string()))?;
+    let stop = local.backend.stop.clone();
     let end = async move {
         tokio::select! {
             () = stop.cancelled() => ApiError::Stopping,
-            () = async { while attached.next().await.is_some() {} } => no_connection(&called, "QEMU exited"),
+            () = async { while attached.next().await.is_some() {} } => no_connection(&vm_name, "QEMU exited"),
         }
     };
     match target {
-        Target::Port(port) => {
-            let guest = reach_port(place, vm, &first.id, port).await?;
+        ConnectTarget::Port(port) => {
+            let guest = connect_port(local, vm, &first.id, port).await?;
             Ok(relay(guest, permit, first, input, end))
         }
-        Target::Screen => {
-            let screen = place.consoles.screen(vm);
-            let screen = screen.map_err(|error| no_connection(&first.id, &chain(&error)))?;
+        ConnectTarget::Screen => {
+            let screen = local.consoles.screen(vm);
+            let screen = screen.map_err(|error| no_connection(&first.id, &error_chain(&error)))?;
             Ok(relay(screen, permit, first, input, end))
         }
     }
 }
 
-/// Connects to a port of a guest on this host. `called` is the name of the VM.
-async fn reach_port(place: &Host, vm: VmId, called: &str, port: u16) -> Result<TcpStream, ApiError> {
-    let host = place.backend.host;
-    let address = place.backend.cache.read(|view| address_of(view, host, vm));
-    let address = address.map_err(|why| no_connection(called, &why))?;
+/// Connects to a port of a guest on this host. `vm_name` is the name of the VM.
+async fn connect_port(local: &LocalNode, vm: VmId, vm_name: &str, port: u16) -> Result<TcpStream, ApiError> {
+    let host = local.backend.host;
+    let address = local.backend.cache.read(|view| private_address(view, host, vm));
+    let address = address.map_err(|why| no_connection(vm_name, &why))?;
     let reached = tokio::select! {
-        () = place.backend.stop.cancelled() => return Err(ApiError::Stopping),
-        reached = reach((address, port).into(), CONNECT_WITHIN) => reached,
+        () = local.backend.stop.cancelled() => return Err(ApiError::Stopping),
+        reached = connect_with_retry((address, port).into(), CONNECT_TIMEOUT) => reached,
     };
     reached.map_err(|error| {
         let kind = error.kind();
-        let remedy = format!("check on the console of {called} that the service is running");
-        no_connection(called, &format!("port {port} is unreachable ({kind}); {remedy}"))
+        let remedy = format!("check on the console of {vm_name} that the service is running");
+        no_connection(vm_name, &format!("port {port} is unreachable ({kind}); {remedy}"))
     })
 }
 
 /// The first address in a private network of a VM on this host. If it has none, the error says how to reach it.
-fn address_of(view: &ClusterView, host: HostId, vm: VmId) -> Result<Ipv4Addr, String> {
+fn private_address(view: &ClusterView, host: HostId, vm: VmId) -> Result<Ipv4Addr, String> {
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
     let address = record.and_then(|record| record.value.spec().nics.iter().find_map(|nic| nic.address));
     address.ok_or_else(|| {
-        let way = "the VM has no network card in a private network; connect directly to the address \
+        let hint = "the VM has no network card in a private network; connect directly to the address \
              assigned by your router (shown in the VM list once the guest agent responds)";
-        match shares_its_card(view, host, vm) {
+        match host_sharing_nic(view, host, vm) {
             Some(host) => format!(
-                "{way}, but not from {host}: a host cannot reach a VM that is attached directly \
+                "{hint}, but not from {host}: a host cannot reach a VM that is attached directly \
                  to the host's network card"
             ),
-            None => way.to_owned(),
+            None => hint.to_owned(),
         }
     })
 }
 
 /// Connects to a guest. Every failure may mean that it is still booting, so there is another try until the deadline.
-async fn reach(guest: SocketAddr, within: Duration) -> io::Result<TcpStream> {
-    let deadline = Instant::now() + within;
+async fn connect_with_retry(guest: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+    let deadline = Instant::now() + limit;
     loop {
         let error = match timeout_at(deadline, TcpStream::connect(guest)).await? {
             Ok(stream) => {
@@ -122,22 +128,22 @@ async fn reach(guest: SocketAddr, within: Duration) -> io::Result<TcpStream> {
             }
             Err(error) => error,
         };
-        if Instant::now() + TRY_AGAIN >= deadline {
+        if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(error);
         }
-        sleep(TRY_AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Copies bytes both ways until both sides have closed, or until `end` says why it ends.
 fn relay(
     guest: impl AsyncRead + AsyncWrite + Send + 'static,
-    permit: Share,
+    permit: ClientPermit,
     first: ConnectRequest,
     input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin + Send + 'static,
     end: impl Future<Output = ApiError> + Send + 'static,
-) -> Output {
-    let (sender, output) = mpsc::channel(QUEUE);
+) -> ConnectOutputStream {
+    let (sender, output) = mpsc::channel(QUEUE_DEPTH);
     task::spawn(async move {
         let _permit = permit;
         let reason = tokio::select! {
@@ -151,7 +157,7 @@ fn relay(
         let _ = sender.send(Some(Err(reason.into()))).await;
     });
     let output = ReceiverStream::new(output);
-    output.scan((), |_, said| future::ready(said)).boxed()
+    output.scan((), |_, message| future::ready(message)).boxed()
 }
 
 /// Returns once both sides have closed, or one is gone.
@@ -159,24 +165,24 @@ async fn copy(
     guest: impl AsyncRead + AsyncWrite,
     first: Vec<u8>,
     input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin,
-    output: &mpsc::Sender<Said>,
+    output: &mpsc::Sender<RelayMessage>,
 ) -> io::Result<()> {
     let (from_guest, to_guest) = tokio::io::split(guest);
     future::try_join(receive(from_guest, output), send(to_guest, first, input)).await?;
     Ok(())
 }
 
-async fn receive(mut guest: impl AsyncRead + Unpin, output: &mpsc::Sender<Said>) -> io::Result<()> {
+async fn receive(mut guest: impl AsyncRead + Unpin, output: &mpsc::Sender<RelayMessage>) -> io::Result<()> {
     let client_left = || io::Error::from(io::ErrorKind::BrokenPipe);
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = tokio::select! {
             () = output.closed() => return Err(client_left()),
             count = guest.read(&mut buffer) => count?,
         };
         let data = buffer[..count].to_vec();
-        let said = (count > 0).then_some(Ok(ConnectResponse { data }));
-        output.send(said).await.map_err(|_| client_left())?;
+        let message = (count > 0).then_some(Ok(ConnectResponse { data }));
+        output.send(message).await.map_err(|_| client_left())?;
         if count == 0 {
             return Ok(());
         }
@@ -190,7 +196,7 @@ async fn send(
 ) -> io::Result<()> {
     let mut data = first;
     loop {
-        timeout(TAKEN_WITHIN, guest.write_all(&data)).await??;
+        timeout(WRITE_TIMEOUT, guest.write_all(&data)).await??;
         data = match input.next().await {
             Some(message) => message.map_err(io::Error::other)?.data,
             None => return guest.shutdown().await,
@@ -203,7 +209,7 @@ mod tests {
     use std::pin::pin;
 
     use futures::{FutureExt, stream};
-    use plasmavmc_api::shares::Stock;
+    use plasmavmc_api::permits::PermitPool;
     use plasmavmc_proto::api::connect_request;
     use plasmavmc_proto::node::node_client::NodeClient;
     use tokio::net::TcpListener;
@@ -227,9 +233,15 @@ mod tests {
     async fn server_of(guest: SocketAddr) -> NodeClient<Channel> {
         let connect = move |request: Request<Streaming<ConnectRequest>>| async move {
             let mut input = request.into_inner();
-            let (first, _) = first_of(&mut input).await?;
-            let permit = Stock::of(2).take(None).unwrap();
-            let output = relay(reach(guest, SOON).await?, permit, first, input, future::pending());
+            let (first, _) = first_message(&mut input).await?;
+            let permit = PermitPool::new(2).try_acquire(None).unwrap();
+            let output = relay(
+                connect_with_retry(guest, SOON).await?,
+                permit,
+                first,
+                input,
+                future::pending(),
+            );
             Ok::<_, Status>(Response::new(output))
         };
         let app = axum::Router::new().fallback(move |request: axum::extract::Request| async move {
@@ -242,7 +254,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(chainfire::service::serve_connections(
             listener,
-            chainfire::transport::Accepts::Plain,
+            chainfire::transport::AcceptMode::Plain,
             app,
             1,
             CancellationToken::new(),
@@ -295,10 +307,10 @@ mod tests {
     #[tokio::test]
     async fn a_guest_that_refuses_is_tried_again_until_the_deadline() {
         let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let refused = reach(unused, TRY_AGAIN).await.unwrap_err();
+        let refused = connect_with_retry(unused, RETRY_INTERVAL).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
 
-        let mut reached = pin!(reach(unused, SOON));
+        let mut reached = pin!(connect_with_retry(unused, SOON));
         assert!(reached.as_mut().now_or_never().is_none());
         let _booted = TcpListener::bind(unused).await.unwrap();
         reached.await.unwrap();
@@ -306,10 +318,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_slows_the_guest_down() {
-        let (pipe, mut guest) = tokio::io::duplex(PIECE_BYTES);
-        let (sender, _output) = mpsc::channel(QUEUE);
+        let (pipe, mut guest) = tokio::io::duplex(CHUNK_BYTES);
+        let (sender, _output) = mpsc::channel(QUEUE_DEPTH);
         // The queue, the piece that waits for room in it, the pipe, and one that fits nowhere.
-        let load = vec![7; (QUEUE + 3) * PIECE_BYTES];
+        let load = vec![7; (QUEUE_DEPTH + 3) * CHUNK_BYTES];
         tokio::select! {
             copied = copy(pipe, Vec::new(), stream::pending(), &sender) => panic!("{copied:?}"),
             written = timeout(SOON, guest.write_all(&load)) => assert!(written.is_err(), "all was taken"),
@@ -318,12 +330,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_guest_that_takes_nothing_slows_its_client_down_and_is_given_up_in_the_end() {
-        let (pipe, _guest) = tokio::io::duplex(PIECE_BYTES);
-        let (sender, _output) = mpsc::channel(QUEUE);
+        let (pipe, _guest) = tokio::io::duplex(CHUNK_BYTES);
+        let (sender, _output) = mpsc::channel(QUEUE_DEPTH);
         let mut taken = 0;
         let input = stream::repeat_with(|| {
             taken += 1;
-            Ok(request(&[7; PIECE_BYTES]))
+            Ok(request(&[7; CHUNK_BYTES]))
         });
         let error = copy(pipe, Vec::new(), input, &sender).await.unwrap_err();
         // One fills the pipe, the next one waits.

@@ -1,10 +1,10 @@
 //! The serial console of a VM on this host, as a stream.
 
 use futures::{FutureExt, StreamExt};
-use plasmavmc_api::console::{Output, no_console};
+use plasmavmc_api::console::{ConsoleOutputStream, no_console};
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::shares::Share;
-use plasmavmc_kvm::channel::Watched;
+use plasmavmc_api::permits::ClientPermit;
+use plasmavmc_kvm::channel::ConsoleChunk;
 use plasmavmc_proto::api::{ConsoleInput, ConsoleOutput};
 use plasmavmc_store::task;
 use plasmavmc_types::VmId;
@@ -12,37 +12,37 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::Host;
-use crate::agent::{Attached, ConsoleError, Keyboard};
+use super::LocalNode;
+use crate::agent::{AttachedConsole, ConsoleError, ConsoleWriter};
 
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 /// The most bytes in one message; the scroll-back takes several.
-const MESSAGE_BYTES: usize = 64 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024;
 
 /// The console of a VM on this host.
-pub fn here(
-    place: &Host,
-    permit: Share,
+pub fn attach(
+    local: &LocalNode,
+    permit: ClientPermit,
     vm: VmId,
     first: ConsoleInput,
     input: Streaming<ConsoleInput>,
-) -> Result<Output, ApiError> {
-    let called = place.backend.cache.read(|view| view.vm_name(vm));
-    let attached = place
+) -> Result<ConsoleOutputStream, ApiError> {
+    let vm_name = local.backend.cache.read(|view| view.vm_name(vm));
+    let attached = local
         .consoles
         .attach(vm)
-        .map_err(|error| no_console(&called, &error.to_string()))?;
-    let stop = place.backend.stop.clone();
-    let (sender, output) = mpsc::channel(QUEUE);
-    let keyboard = attached.keyboard();
+        .map_err(|error| no_console(&vm_name, &error.to_string()))?;
+    let stop = local.backend.stop.clone();
+    let (sender, output) = mpsc::channel(QUEUE_CAPACITY);
+    let keyboard = attached.writer();
     task::spawn(async move {
         let _permit = permit;
         let typed = first.data;
         let reason = tokio::select! {
             () = sender.closed() => return,
             () = stop.cancelled() => ApiError::Stopping,
-            () = show(attached, first.no_history, &sender) => no_console(&called, "QEMU exited"),
-            error = type_in(keyboard, typed, input) => no_console(&called, &error.to_string()),
+            () = forward_output(attached, first.no_history, &sender) => no_console(&vm_name, "QEMU exited"),
+            error = forward_input(keyboard, typed, input) => no_console(&vm_name, &error.to_string()),
         };
         // A client that has disconnected needs no reason.
         let _ = sender.try_send(Err(reason.into()));
@@ -50,9 +50,13 @@ pub fn here(
     Ok(ReceiverStream::new(output).boxed())
 }
 
-async fn show(mut attached: Attached, no_history: bool, sender: &mpsc::Sender<Result<ConsoleOutput, Status>>) {
+async fn forward_output(
+    mut attached: AttachedConsole,
+    no_history: bool,
+    sender: &mpsc::Sender<Result<ConsoleOutput, Status>>,
+) {
     // Output that is available at once was written before the client attached.
-    if let Some(Some(Watched::Bytes(past))) = attached.next().now_or_never()
+    if let Some(Some(ConsoleChunk::Bytes(past))) = attached.next().now_or_never()
         && !no_history
         && send(sender, past, true).await.is_err()
     {
@@ -60,8 +64,8 @@ async fn show(mut attached: Attached, no_history: bool, sender: &mpsc::Sender<Re
     }
     while let Some(watched) = attached.next().await {
         let sent = match watched {
-            Watched::Bytes(bytes) => send(sender, bytes, false).await,
-            Watched::Missed { bytes } => {
+            ConsoleChunk::Bytes(bytes) => send(sender, bytes, false).await,
+            ConsoleChunk::Missed { bytes } => {
                 let lost = ConsoleOutput {
                     lost_bytes: bytes,
                     ..Default::default()
@@ -80,7 +84,7 @@ async fn send(
     bytes: Vec<u8>,
     is_history: bool,
 ) -> Result<(), ()> {
-    for part in bytes.chunks(MESSAGE_BYTES) {
+    for part in bytes.chunks(MAX_MESSAGE_BYTES) {
         let message = ConsoleOutput {
             data: part.to_vec(),
             is_history,
@@ -92,7 +96,7 @@ async fn send(
 }
 
 /// Sends the client's input to the console. A client that has nothing more to type can keep watching.
-async fn type_in(keyboard: Keyboard, first: Vec<u8>, mut input: Streaming<ConsoleInput>) -> ConsoleError {
+async fn forward_input(keyboard: ConsoleWriter, first: Vec<u8>, mut input: Streaming<ConsoleInput>) -> ConsoleError {
     if !first.is_empty()
         && let Err(error) = keyboard.send(first).await
     {

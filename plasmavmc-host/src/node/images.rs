@@ -4,47 +4,47 @@ use std::time::Duration;
 
 use plasmavmc_api::backend::Backend;
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::images::create::find;
+use plasmavmc_api::images::create::find_source;
 use plasmavmc_api::images::{
-    Expected, USUAL_POOL, host_with, is_from_elsewhere, new_name, refuse_file_name, refuse_replacing,
+    DEFAULT_POOL, ExpectedImage, check_file_name, check_may_replace, has_other_source, host_with_pool, parse_new_name,
 };
 use plasmavmc_api::operations;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
-use plasmavmc_disks::images::{Download, Images, Pull, PullError, Source};
+use plasmavmc_disks::images::{Download, ImageManager, ImagePull, PullError, PullSource};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateImageRequest, ImageFormat, ImportImageRequest, ImportedFile, PullImageRequest};
 use plasmavmc_storage::fetch::Checksum;
 use plasmavmc_storage::import::SourceFormat;
 use plasmavmc_store::Key;
-use plasmavmc_types::{Checks, DiskFormat, ImageName, Invalid, Operation, PoolName, Role, Task, UserName};
+use plasmavmc_types::{DiskFormat, ImageName, Operation, PoolName, Role, Task, UserName, ValidationError, Validator};
 use tonic::Streaming;
 
-use super::Host;
+use super::LocalNode;
 
 /// How long a client may be silent while it sends a file.
-const SENDS_WITHIN: Duration = Duration::from_secs(60);
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a client says about an image, checked.
-struct Wanted {
+struct ImageParams {
     image: ImageName,
     pool: PoolName,
     user: Option<UserName>,
     sha256: Option<Checksum>,
 }
 
-impl Wanted {
-    fn read(name: &str, pool: &str, user: &str, sha256: &str) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("image");
-        let image = checks.take("name", new_name(name));
-        let pool = if pool.is_empty() { USUAL_POOL } else { pool };
+impl ImageParams {
+    fn parse(name: &str, pool: &str, user: &str, sha256: &str) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("image");
+        let image = checks.take("name", parse_new_name(name));
+        let pool = if pool.is_empty() { DEFAULT_POOL } else { pool };
         let pool = checks.take("pool", PoolName::new(pool));
         let user = (!user.is_empty()).then(|| checks.take("user", UserName::new(user)));
         let sha256 = (!sha256.is_empty()).then(|| {
             let checksum = Checksum::try_from(sha256.to_owned());
             checks.take(
                 "sha256",
-                checksum.map_err(|problem| Invalid::whole("checksum", problem)),
+                checksum.map_err(|problem| ValidationError::new("checksum", problem)),
             )
         });
         let read = image.zip(pool).map(|(image, pool)| Self {
@@ -55,11 +55,11 @@ impl Wanted {
         });
         checks
             .finish(read)?
-            .ok_or_else(|| Invalid::whole("image", "is incomplete"))
+            .ok_or_else(|| ValidationError::new("image", "is incomplete"))
     }
 }
 
-fn format_of(number: i32) -> Result<SourceFormat, ApiError> {
+fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
     match ImageFormat::try_from(number) {
         Ok(ImageFormat::Qcow2) => Ok(SourceFormat::Qcow2),
         Ok(ImageFormat::Raw) => Ok(SourceFormat::Raw),
@@ -81,20 +81,21 @@ fn in_progress<'a>(view: &'a ClusterView, image: &ImageName) -> Option<&'a Opera
 }
 
 /// Begins a pull on this host. A repeated request joins the pull that is in progress.
-async fn begin(backend: &Backend, images: &Images, pull: Pull) -> Result<api::Operation, ApiError> {
+async fn begin(backend: &Backend, images: &ImageManager, pull: ImagePull) -> Result<api::Operation, ApiError> {
     let mut joined = None;
     let begun = backend.engine.begin(|view, id| {
         if let Some(other) = in_progress(view, &pull.image) {
-            joined = (other.task == pull.task() && !matches!(pull.source, Source::Sent { .. })).then_some(other.id);
-            return Err(PullError::UnderWay(pull.image.clone()).into());
+            joined =
+                (other.task == pull.task() && !matches!(pull.source, PullSource::Uploaded { .. })).then_some(other.id);
+            return Err(PullError::InProgress(pull.image.clone()).into());
         }
         let write = backend.admit(view, id, pull.task(), backend.host)?;
         match &pull.source {
-            Source::Disk { original, .. } if view.revision_of(&Key::VmRecord(original.vm)) != original.revision => {
+            PullSource::Disk { original, .. } if view.revision_of(&Key::VmRecord(original.vm)) != original.revision => {
                 Err(ApiError::Contended { tries: 1 })
             }
             // The VM is still off.
-            Source::Disk { original, .. } => Ok(write.expect(Key::VmRecord(original.vm), original.revision)),
+            PullSource::Disk { original, .. } => Ok(write.expect(Key::VmRecord(original.vm), original.revision)),
             _ => Ok(write),
         }
     });
@@ -106,65 +107,70 @@ async fn begin(backend: &Backend, images: &Images, pull: Pull) -> Result<api::Op
         }
         Err(error) => joined.ok_or(error)?,
     };
-    operations::shown(backend, id)
+    operations::get_cached(backend, id)
 }
 
-fn pull_of(backend: &Backend, images: &Images, wanted: Wanted, request: &PullImageRequest) -> Result<Pull, ApiError> {
-    let given = wanted.sha256;
+fn build_pull(
+    backend: &Backend,
+    images: &ImageManager,
+    params: ImageParams,
+    request: &PullImageRequest,
+) -> Result<ImagePull, ApiError> {
+    let given = params.sha256;
     Ok(match request.url.as_str() {
         "" => {
             let catalogue = images.catalogue();
-            let offer = catalogue.find(&wanted.image).ok_or_else(|| {
-                let nearest = catalogue.nearest(wanted.image.as_str()).into_iter();
-                ApiError::NoOffer {
-                    name: wanted.image.to_string(),
+            let offer = catalogue.find(&params.image).ok_or_else(|| {
+                let nearest = catalogue.similar_names(params.image.as_str()).into_iter();
+                ApiError::NotInCatalogue {
+                    name: params.image.to_string(),
                     nearest: nearest.map(ToString::to_string).collect(),
                 }
             })?;
-            let is_other = |view: &ClusterView| is_from_elsewhere(view, &wanted.image, &offer.url);
+            let is_other = |view: &ClusterView| has_other_source(view, &params.image, &offer.url);
             if !request.replace && backend.cache.read(is_other) {
-                return Err(Rejection::needs_admin(format!("replace image {}", wanted.image)).into());
+                return Err(Rejection::needs_admin(format!("replace image {}", params.image)).into());
             }
-            Pull {
-                source: Source::Url(Download {
+            ImagePull {
+                source: PullSource::Url(Download {
                     url: offer.url.clone(),
                     checksums: offer.checksums.clone(),
                     checksum: given.or_else(|| offer.sha256.clone()),
                 }),
                 format: offer.format,
-                user: wanted.user.or_else(|| Some(offer.user.clone())),
+                user: params.user.or_else(|| Some(offer.user.clone())),
                 replaces: request.replace,
-                image: wanted.image,
-                pool: wanted.pool,
+                image: params.image,
+                pool: params.pool,
             }
         }
         url => {
-            refuse_taken(backend, images, &wanted.image, url, request.replace)?;
-            Pull {
-                source: Source::Url(Download {
+            check_name_available(backend, images, &params.image, url, request.replace)?;
+            ImagePull {
+                source: PullSource::Url(Download {
                     url: url.to_owned(),
                     checksums: None,
                     checksum: given,
                 }),
-                format: format_of(request.format)?,
-                user: wanted.user,
+                format: parse_format(request.format)?,
+                user: params.user,
                 replaces: request.replace,
-                image: wanted.image,
-                pool: wanted.pool,
+                image: params.image,
+                pool: params.pool,
             }
         }
     })
 }
 
 /// Refuses a name that means another image, now or for whoever pulls it by its name.
-fn refuse_taken(
+fn check_name_available(
     backend: &Backend,
-    images: &Images,
+    images: &ImageManager,
     name: &ImageName,
     source: &str,
     replace: bool,
 ) -> Result<(), ApiError> {
-    let what = match backend.cache.read(|view| is_from_elsewhere(view, name, source)) {
+    let what = match backend.cache.read(|view| has_other_source(view, name, source)) {
         true => "an image with that name already exists from a different source",
         false if images.catalogue().find(name).is_some() => "that name belongs to an image in the catalogue",
         false => return Ok(()),
@@ -180,7 +186,7 @@ fn refuse_taken(
 
 /// Receives the file of an image, and imports it.
 pub async fn import(
-    place: &Host,
+    local: &LocalNode,
     backend: &Backend,
     mut sent: Streaming<ImportImageRequest>,
     role: Role,
@@ -189,103 +195,109 @@ pub async fn import(
         field: "file".to_owned(),
         problem: "is required: the first message must describe the file".to_owned(),
     };
-    let first = next(&mut sent).await?.ok_or_else(missing)?;
+    let first = next_message(&mut sent).await?.ok_or_else(missing)?;
     let file: ImportedFile = first.file.ok_or_else(missing)?;
-    refuse_file_name(&file.source)?;
-    place.backend.catch_up().await?;
-    let may_replace = |view: &ClusterView| refuse_replacing(view, role, &file.name, file.replace);
-    place.backend.cache.read(may_replace)?;
-    let wanted = Wanted::read(&file.name, &file.pool, &file.user, &file.sha256)?;
-    let images = place.images.as_ref().filter(|images| images.has_pool(&wanted.pool));
+    check_file_name(&file.source)?;
+    local.backend.catch_up().await?;
+    let may_replace = |view: &ClusterView| check_may_replace(view, role, &file.name, file.replace);
+    local.backend.cache.read(may_replace)?;
+    let params = ImageParams::parse(&file.name, &file.pool, &file.user, &file.sha256)?;
+    let images = local.images.as_ref().filter(|images| images.has_pool(&params.pool));
     let Some(images) = images else {
-        let (host, _) = host_with(&place.backend, &wanted.pool)?;
-        return Err(ApiError::PoolElsewhere {
-            pool: wanted.pool.to_string(),
+        let (host, _) = host_with_pool(&local.backend, &params.pool)?;
+        return Err(ApiError::PoolOnOtherHost {
+            pool: params.pool.to_string(),
             host,
         });
     };
-    refuse_taken(&place.backend, images, &wanted.image, &file.source, file.replace)?;
-    let format = format_of(file.format)?;
-    if backend.cache.read(|view| in_progress(view, &wanted.image).is_some()) {
-        return Err(PullError::UnderWay(wanted.image).into());
+    check_name_available(&local.backend, images, &params.image, &file.source, file.replace)?;
+    let format = parse_format(file.format)?;
+    if backend.cache.read(|view| in_progress(view, &params.image).is_some()) {
+        return Err(PullError::InProgress(params.image).into());
     }
-    let mut upload = images.receive(&wanted.pool, file.file_bytes, wanted.sha256).await?;
+    let mut upload = images
+        .begin_upload(&params.pool, file.file_bytes, params.sha256)
+        .await?;
     upload.write(first.data).await?;
-    while let Some(message) = next(&mut sent).await? {
+    while let Some(message) = next_message(&mut sent).await? {
         upload.write(message.data).await?;
     }
-    let pull = Pull {
-        source: Source::Sent {
+    let pull = ImagePull {
+        source: PullSource::Uploaded {
             file: upload.finish().await?,
             from: file.source,
         },
         format,
-        user: wanted.user,
+        user: params.user,
         replaces: file.replace,
-        image: wanted.image,
-        pool: wanted.pool,
+        image: params.image,
+        pool: params.pool,
     };
     begin(backend, images, pull).await
 }
 
-async fn next(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
-    let message = tokio::time::timeout(SENDS_WITHIN, sent.message()).await;
-    let message = message.map_err(|_| ApiError::RequestLate(SENDS_WITHIN))?;
+async fn next_message(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
+    let message = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, sent.message()).await;
+    let message = message.map_err(|_| ApiError::RequestTimeout(UPLOAD_IDLE_TIMEOUT))?;
     Ok(message?)
 }
 
 /// Pulls an image on this host.
 pub(super) async fn pull(
-    place: &Host,
+    local: &LocalNode,
     backend: &Backend,
     request: PullImageRequest,
 ) -> Result<api::Operation, ApiError> {
-    place.backend.catch_up().await?;
-    let wanted = Wanted::read(&request.name, &request.pool, &request.user, &request.sha256)?;
-    if let Some(other) = backend.cache.read(|view| in_progress(view, &wanted.image).cloned())
+    local.backend.catch_up().await?;
+    let params = ImageParams::parse(&request.name, &request.pool, &request.user, &request.sha256)?;
+    if let Some(other) = backend.cache.read(|view| in_progress(view, &params.image).cloned())
         && matches!(other.task, Task::PullImage { .. })
     {
-        return operations::shown(backend, other.id);
+        return operations::get_cached(backend, other.id);
     }
-    match place.images.as_ref().filter(|images| images.has_pool(&wanted.pool)) {
+    match local.images.as_ref().filter(|images| images.has_pool(&params.pool)) {
         Some(images) => {
-            let pull = pull_of(backend, images, wanted, &request)?;
+            let pull = build_pull(backend, images, params, &request)?;
             begin(backend, images, pull).await
         }
-        None => Err(ApiError::PoolNotFound(wanted.pool)),
+        None => Err(ApiError::PoolNotFound(params.pool)),
     }
 }
 
-pub fn expected(place: &Host, request: &PullImageRequest) -> Result<Expected, ApiError> {
-    let wanted = Wanted::read(&request.name, &request.pool, &request.user, &request.sha256)?;
-    match place.images.as_ref().filter(|images| images.has_pool(&wanted.pool)) {
+pub fn expected_image(local: &LocalNode, request: &PullImageRequest) -> Result<ExpectedImage, ApiError> {
+    let params = ImageParams::parse(&request.name, &request.pool, &request.user, &request.sha256)?;
+    match local.images.as_ref().filter(|images| images.has_pool(&params.pool)) {
         Some(images) => {
-            let pull = pull_of(&place.backend, images, wanted, request)?;
-            Ok(Expected {
+            let pull = build_pull(&local.backend, images, params, request)?;
+            Ok(ExpectedImage {
                 iso: pull.format == SourceFormat::Iso,
                 user: pull.user,
             })
         }
         // The host that has the pool may know other publishers.
         None => {
-            host_with(&place.backend, &wanted.pool)?;
-            Ok(Expected {
-                iso: format_of(request.format)? == SourceFormat::Iso,
-                user: wanted.user,
+            host_with_pool(&local.backend, &params.pool)?;
+            Ok(ExpectedImage {
+                iso: parse_format(request.format)? == SourceFormat::Iso,
+                user: params.user,
             })
         }
     }
 }
 
 /// Makes an image from a disk on this host.
-pub async fn create(place: &Host, backend: &Backend, request: &CreateImageRequest) -> Result<api::Operation, ApiError> {
-    let images = place.images.as_ref().ok_or(ApiError::Witness)?;
+pub async fn create(
+    local: &LocalNode,
+    backend: &Backend,
+    request: &CreateImageRequest,
+) -> Result<api::Operation, ApiError> {
+    let images = local.images.as_ref().ok_or(ApiError::Witness)?;
     let image = ImageName::new(request.name.as_str())?;
 
     backend.catch_up().await?;
-    let original = find(backend, request)?;
+    let original = find_source(backend, request)?;
     let from = format!("disk {} of VM {}", original.disk.name, original.spec.name);
-    let pull = Pull {
+    let pull = ImagePull {
         image: image.clone(),
         pool: original.pool.clone(),
         format: match original.disk.format {
@@ -294,11 +306,11 @@ pub async fn create(place: &Host, backend: &Backend, request: &CreateImageReques
         },
         user: original.user.clone(),
         replaces: request.replace,
-        source: Source::Disk {
+        source: PullSource::Disk {
             original: Box::new(original),
             from: from.clone(),
         },
     };
-    refuse_taken(backend, images, &image, &from, request.replace)?;
+    check_name_available(backend, images, &image, &from, request.replace)?;
     begin(backend, images, pull).await
 }

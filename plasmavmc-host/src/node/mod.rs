@@ -18,64 +18,64 @@ use std::time::Duration;
 
 use plasmavmc_identity::Keyring;
 use plasmavmc_proto::api;
-use plasmavmc_storage::backups::{Request, Worker};
-use plasmavmc_types::{Backup, PoolName, Repository, Role, Saved, VmId};
+use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
+use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmId};
 use tonic::Streaming;
 
 use crate::agent::pool_volumes::PoolVolumes;
-use crate::agent::{ConsoleHub, Installer};
-use plasmavmc_api::images::Expected;
+use crate::agent::{ConsoleHub, GuestAgentInstaller};
+use plasmavmc_api::images::ExpectedImage;
 use plasmavmc_api::{ApiError, Backend, LocalHost};
-use plasmavmc_disks::images::Images;
+use plasmavmc_disks::images::ImageManager;
 
 pub use service::NodeService;
 
 /// The parts are behind a trait object, which halves the time to compile the calls: see [`plasmavmc_api::Member`].
-pub struct Host(Box<dyn Deref<Target = HostParts> + Send + Sync>);
+pub struct LocalNode(Box<dyn Deref<Target = LocalNodeInner> + Send + Sync>);
 
 #[derive(Debug)]
-pub struct HostParts {
+pub struct LocalNodeInner {
     pub backend: Backend,
     pub node: chainfire::node::Node,
     pub keys: Arc<Keyring>,
     pub consoles: ConsoleHub,
-    pub installer: Installer,
+    pub installer: GuestAgentInstaller,
     /// `None` on a witness.
-    pub images: Option<Images>,
+    pub images: Option<ImageManager>,
     /// `None` on a witness.
     pub volumes: Option<PoolVolumes>,
     /// `None` on a witness.
-    pub departure: Option<crate::agent::LocalDeparture>,
+    pub departure: Option<crate::agent::LocalShutdown>,
     /// `None` on a witness.
     pub keepers: Option<crate::agent::Keepers>,
     /// `None` on a witness.
-    pub disks: Option<plasmavmc_disks::layers::Disks>,
-    pub packages: crate::package::Packages,
+    pub disks: Option<plasmavmc_disks::layers::DiskManager>,
+    pub packages: crate::package::PackageInstaller,
 }
 
-impl From<HostParts> for Host {
-    fn from(parts: HostParts) -> Self {
+impl From<LocalNodeInner> for LocalNode {
+    fn from(parts: LocalNodeInner) -> Self {
         Self(Box::new(Box::new(parts)))
     }
 }
 
-impl Deref for Host {
-    type Target = HostParts;
+impl Deref for LocalNode {
+    type Target = LocalNodeInner;
 
-    fn deref(&self) -> &HostParts {
+    fn deref(&self) -> &LocalNodeInner {
         &self.0
     }
 }
 
-impl fmt::Debug for Host {
+impl fmt::Debug for LocalNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.deref().fmt(f)
     }
 }
 
 #[tonic::async_trait]
-impl LocalHost for Host {
-    fn runs(&self, vm: VmId) -> bool {
+impl LocalHost for LocalNode {
+    fn runs_vm(&self, vm: VmId) -> bool {
         self.consoles.machine(vm).is_ok()
     }
 
@@ -84,7 +84,7 @@ impl LocalHost for Host {
     }
 
     fn all_telemetry(&self) -> Vec<(String, api::agent::Telemetry)> {
-        telemetry::all_here(self)
+        telemetry::list(self)
     }
 
     async fn power_off_guests(&self, until_ms: u64) -> Option<usize> {
@@ -95,15 +95,15 @@ impl LocalHost for Host {
     }
 
     fn http_client(&self, url: &str, timeout: Duration) -> Option<ureq::Agent> {
-        plasmavmc_storage::fetch::agent(url, timeout).ok()
+        plasmavmc_storage::fetch::http_client(url, timeout).ok()
     }
 
     fn has_pool(&self, pool: &PoolName) -> bool {
         self.images.as_ref().is_some_and(|images| images.has_pool(pool))
     }
 
-    fn image_offers(&self) -> Result<Vec<api::Offer>, ApiError> {
-        let offers = self.images.as_ref().ok_or(ApiError::Witness)?.catalogue().offers();
+    fn image_catalogue(&self) -> Result<Vec<api::Offer>, ApiError> {
+        let offers = self.images.as_ref().ok_or(ApiError::Witness)?.catalogue().images();
         Ok(offers
             .map(|offer| api::Offer {
                 name: offer.name.to_string(),
@@ -114,8 +114,8 @@ impl LocalHost for Host {
             .collect())
     }
 
-    fn expected_image(&self, request: &api::PullImageRequest) -> Result<Expected, ApiError> {
-        images::expected(self, request)
+    fn expected_image(&self, request: &api::PullImageRequest) -> Result<ExpectedImage, ApiError> {
+        images::expected_image(self, request)
     }
 
     async fn import_image(
@@ -128,7 +128,7 @@ impl LocalHost for Host {
     }
 
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        Worker::start(repository, Request::Create)
+        BackupWorker::start(repository, WorkerRequest::Create)
             .await
             .map_err(repository_error)?
             .receive()
@@ -138,7 +138,7 @@ impl LocalHost for Host {
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
-        Worker::start(repository, Request::List)
+        BackupWorker::start(repository, WorkerRequest::List)
             .await
             .map_err(repository_error)?
             .backups()
@@ -146,20 +146,20 @@ impl LocalHost for Host {
             .map_err(repository_error)
     }
 
-    async fn describe_backup(&self, repository: &Repository, id: String) -> Result<Saved, ApiError> {
-        Worker::start(repository, Request::Read { id, with_disks: false })
+    async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
+        BackupWorker::start(repository, WorkerRequest::Read { id, with_disks: false })
             .await
             .map_err(repository_error)?
-            .saved()
+            .read_manifest()
             .await
             .map_err(repository_error)
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        Worker::start(repository, Request::Delete { id })
+        BackupWorker::start(repository, WorkerRequest::Delete { id })
             .await
             .map_err(repository_error)?
-            .done()
+            .wait_done()
             .await
             .map_err(repository_error)
     }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use plasmavmc_api::console::{Output, first_of};
+use plasmavmc_api::console::{ConsoleOutputStream, first_message};
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::guests::Output as Messages;
-use plasmavmc_api::shares::Share;
-use plasmavmc_disks::layers::Disks;
+use plasmavmc_api::guests::ResponseStream as Messages;
+use plasmavmc_api::permits::ClientPermit;
+use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_disks::operations::transfer;
 use plasmavmc_proto::api::{
     CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
@@ -25,47 +25,47 @@ use plasmavmc_proto::node::{
     ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
     SealReplicaRequest, SealReplicaResponse,
 };
-use plasmavmc_types::{CopiesEpoch, VmId};
+use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::console::here;
-use super::{Host, authority, connect, guests, images, telemetry, upgrade, volumes};
+use super::console::attach;
+use super::{LocalNode, authority, connect, guests, images, telemetry, upgrade, volumes};
 use crate::agent::migration;
 
 /// The service that the API of every server calls, including this one.
 #[derive(Debug, Clone)]
 pub struct NodeService {
-    place: Arc<Host>,
+    local: Arc<LocalNode>,
 }
 
 impl NodeService {
-    pub fn new(place: Arc<Host>) -> Self {
-        Self { place }
+    pub fn new(local: Arc<LocalNode>) -> Self {
+        Self { local }
     }
 
     /// For what a server forwards.
-    fn permit<T>(&self, request: &Request<T>) -> Result<Share, ApiError> {
-        let backend = self.place.backend.clone().called_by(request.remote_addr());
+    fn permit<T>(&self, request: &Request<T>) -> Result<ClientPermit, ApiError> {
+        let backend = self.local.backend.clone().with_client(request.remote_addr());
         backend.connection_permit()
     }
 }
 
 #[tonic::async_trait]
 impl Node for NodeService {
-    type ConsoleStream = Output;
+    type ConsoleStream = ConsoleOutputStream;
 
     async fn console(
         &self,
         request: Request<Streaming<ConsoleInput>>,
     ) -> Result<Response<Self::ConsoleStream>, Status> {
-        let backend = self.place.backend.clone().called_by(request.remote_addr());
+        let backend = self.local.backend.clone().with_client(request.remote_addr());
         let permit = backend.connection_permit()?;
         let mut input = request.into_inner();
-        let first = first_of(&mut input, |first| &first.id).await?;
+        let first = first_message(&mut input, |first| &first.id).await?;
         // The server that asks has checked what its caller sees.
         let vm = backend.cache.read(|view| backend.find_vm(view, &first.id))?;
-        Ok(Response::new(here(&self.place, permit, vm, first, input)?))
+        Ok(Response::new(attach(&self.local, permit, vm, first, input)?))
     }
 
     type ConnectStream = Messages<plasmavmc_proto::api::ConnectResponse>;
@@ -74,9 +74,9 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<ConnectRequest>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        let backend = self.place.backend.clone().called_by(request.remote_addr());
+        let backend = self.local.backend.clone().with_client(request.remote_addr());
         let permit = backend.connection_permit()?;
-        let output = connect::here(&self.place, permit, request.into_inner()).await?;
+        let output = connect::handle(&self.local, permit, request.into_inner()).await?;
         Ok(Response::new(output))
     }
 
@@ -86,7 +86,7 @@ impl Node for NodeService {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchImageStream>, Status> {
-        let images = self.place.images.as_ref().ok_or(ApiError::Witness)?;
+        let images = self.local.images.as_ref().ok_or(ApiError::Witness)?;
         let pieces = images.send(&request.get_ref().volume).await?;
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
     }
@@ -97,7 +97,7 @@ impl Node for NodeService {
         &self,
         request: Request<OpenReplicaRequest>,
     ) -> Result<Response<Self::OpenReplicaStream>, Status> {
-        let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
         let answers = keepers.open(request.into_inner()).await?;
         Ok(Response::new(ReceiverStream::new(answers).boxed()))
     }
@@ -106,11 +106,11 @@ impl Node for NodeService {
         &self,
         request: Request<DescribeMachineRequest>,
     ) -> Result<Response<DescribeMachineResponse>, Status> {
-        let vm = vm_in(&request.get_ref().vm)?;
-        let settled = disks_of(&self.place)?.before_migration(vm).await;
+        let vm = parse_vm_id(&request.get_ref().vm)?;
+        let settled = require_disks(&self.local)?.before_migration(vm).await;
         settled.map_err(ApiError::from)?;
         Ok(Response::new(
-            migration::describe(&self.place.consoles, request.get_ref()).await?,
+            migration::describe(&self.local.consoles, request.get_ref()).await?,
         ))
     }
 
@@ -119,8 +119,8 @@ impl Node for NodeService {
         request: Request<SealReplicaRequest>,
     ) -> Result<Response<SealReplicaResponse>, Status> {
         let SealReplicaRequest { vm, job } = request.get_ref();
-        let (vm, job) = (vm_in(vm)?, job.parse().map_err(ApiError::from)?);
-        let sealed = disks_of(&self.place)?.seal_replica(vm, job).await;
+        let (vm, job) = (parse_vm_id(vm)?, job.parse().map_err(ApiError::from)?);
+        let sealed = require_disks(&self.local)?.seal_replica(vm, job).await;
         Ok(Response::new(
             sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from)?,
         ))
@@ -129,12 +129,14 @@ impl Node for NodeService {
     type FetchLayersStream = BoxStream<'static, Result<LayerPiece, Status>>;
 
     async fn fetch_layers(&self, request: Request<LayersRequest>) -> Result<Response<Self::FetchLayersStream>, Status> {
-        let pieces = disks_of(&self.place)?.send_layers(vm_in(&request.get_ref().vm)?);
+        let pieces = require_disks(&self.local)?.send_layers(parse_vm_id(&request.get_ref().vm)?);
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
     }
 
     async fn list_layers(&self, request: Request<LayersRequest>) -> Result<Response<ListLayersResponse>, Status> {
-        let found = disks_of(&self.place)?.snapshots(vm_in(&request.get_ref().vm)?).await;
+        let found = require_disks(&self.local)?
+            .snapshots(parse_vm_id(&request.get_ref().vm)?)
+            .await;
         let snapshots = found.map_err(ApiError::from)?;
         Ok(Response::new(ListLayersResponse { snapshots }))
     }
@@ -146,9 +148,9 @@ impl Node for NodeService {
         request: Request<Streaming<ImportVmRequest>>,
     ) -> Result<Response<Self::ImportVmStream>, Status> {
         Ok(Response::new(
-            transfer::import_here(
-                disks_of(&self.place)?,
-                &self.place.backend.of_peer(&request),
+            transfer::import_vm(
+                require_disks(&self.local)?,
+                &self.local.backend.for_peer_request(&request),
                 request.into_inner(),
             )
             .await?,
@@ -159,9 +161,9 @@ impl Node for NodeService {
 
     async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
         Ok(Response::new(
-            transfer::export_here(
-                disks_of(&self.place)?,
-                &self.place.backend.of_peer(&request),
+            transfer::export_vm(
+                require_disks(&self.local)?,
+                &self.local.backend.for_peer_request(&request),
                 request.get_ref(),
             )
             .await?,
@@ -175,46 +177,54 @@ impl Node for NodeService {
         request: Request<Streaming<Memory>>,
     ) -> Result<Response<Self::ReceiveMemoryStream>, Status> {
         Ok(Response::new(
-            migration::receive(&self.place.consoles, request.into_inner()).await?,
+            migration::receive(&self.local.consoles, request.into_inner()).await?,
         ))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> Result<Response<FindCopyResponse>, Status> {
-        let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
-        let copy = keepers.find(&request.get_ref().vm).await?.map(CopiesEpoch::get);
+        let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let copy = keepers
+            .find_replica(&request.get_ref().vm)
+            .await?
+            .map(ReplicaEpoch::get);
         Ok(Response::new(FindCopyResponse { copy }))
     }
 
     async fn authority(&self, request: Request<AuthorityRequest>) -> Result<Response<AuthorityResponse>, Status> {
-        Ok(Response::new(authority::answer(&self.place, request.get_ref()).await?))
+        Ok(Response::new(authority::handle(&self.local, request.get_ref()).await?))
     }
 
     async fn send_package(
         &self,
         request: Request<Streaming<SendPackageRequest>>,
     ) -> Result<Response<HostPackage>, Status> {
-        upgrade::receive_here(&self.place, request.into_inner()).await
+        upgrade::receive(&self.local, request.into_inner()).await
     }
 
     async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
-        upgrade::answer(self.place.packages.install(&request.get_ref().sha256).await)
+        upgrade::to_response(self.local.packages.install(&request.get_ref().sha256).await)
     }
 
     async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
-        upgrade::answer(self.place.packages.get(&request.get_ref().sha256).await)
+        upgrade::to_response(self.local.packages.get(&request.get_ref().sha256).await)
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Operation>, Status> {
         Ok(Response::new(
-            images::pull(&self.place, &self.place.backend.of_peer(&request), request.into_inner()).await?,
+            images::pull(
+                &self.local,
+                &self.local.backend.for_peer_request(&request),
+                request.into_inner(),
+            )
+            .await?,
         ))
     }
 
     async fn create_image(&self, request: Request<CreateImageRequest>) -> Result<Response<Operation>, Status> {
         Ok(Response::new(
             images::create(
-                &self.place,
-                &self.place.backend.of_peer(&request),
+                &self.local,
+                &self.local.backend.for_peer_request(&request),
                 &request.into_inner(),
             )
             .await?,
@@ -225,7 +235,7 @@ impl Node for NodeService {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let listed = volumes::list_here(&self.place, request.get_ref()).await?;
+        let listed = volumes::list(&self.local, request.get_ref()).await?;
         Ok(Response::new(listed))
     }
 
@@ -233,24 +243,24 @@ impl Node for NodeService {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        volumes::delete_here(&self.place, request.get_ref()).await?;
+        volumes::delete(&self.local, request.get_ref()).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
     async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
-        Ok(Response::new(guests::check(&self.place, request.into_inner()).await?))
+        Ok(Response::new(guests::check(&self.local, request.into_inner()).await?))
     }
 
     async fn repair_guest(
         &self,
         request: Request<RepairGuestRequest>,
     ) -> Result<Response<RepairGuestResponse>, Status> {
-        Ok(Response::new(guests::repair(&self.place, request.into_inner()).await?))
+        Ok(Response::new(guests::repair(&self.local, request.into_inner()).await?))
     }
 
     async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
         Ok(Response::new(
-            guests::describe(&self.place, request.into_inner()).await?,
+            guests::describe(&self.local, request.into_inner()).await?,
         ))
     }
 
@@ -261,12 +271,12 @@ impl Node for NodeService {
         request: Request<ExecInGuestRequest>,
     ) -> Result<Response<Self::ExecInGuestStream>, Status> {
         let permit = self
-            .place
+            .local
             .backend
             .clone()
-            .called_by(request.remote_addr())
+            .with_client(request.remote_addr())
             .output_permit()?;
-        let output = guests::exec(&self.place, permit, request.into_inner()).await?;
+        let output = guests::exec(&self.local, permit, request.into_inner()).await?;
         Ok(Response::new(output))
     }
 
@@ -277,7 +287,7 @@ impl Node for NodeService {
         request: Request<ReadGuestFileRequest>,
     ) -> Result<Response<Self::ReadGuestFileStream>, Status> {
         let permit = self.permit(&request)?;
-        let output = guests::read(&self.place, permit, request.into_inner()).await?;
+        let output = guests::read(&self.local, permit, request.into_inner()).await?;
         Ok(Response::new(output))
     }
 
@@ -287,8 +297,8 @@ impl Node for NodeService {
     ) -> Result<Response<WriteGuestFileResponse>, Status> {
         let permit = self.permit(&request)?;
         let mut input = request.into_inner();
-        let first = first_of(&mut input, |first| &first.id).await?;
-        let written = guests::write(&self.place, permit, first, input.boxed()).await?;
+        let first = first_message(&mut input, |first| &first.id).await?;
+        let written = guests::write(&self.local, permit, first, input.boxed()).await?;
         Ok(Response::new(written))
     }
 
@@ -298,32 +308,32 @@ impl Node for NodeService {
     ) -> Result<Response<agent::Telemetry>, Status> {
         let id = &request.get_ref().id;
         let vm = self
-            .place
+            .local
             .backend
             .cache
-            .read(|view| self.place.backend.find_vm(view, id))?;
-        Ok(Response::new(telemetry::here(&self.place, vm, request.get_ref())?))
+            .read(|view| self.local.backend.find_vm(view, id))?;
+        Ok(Response::new(telemetry::get(&self.local, vm, request.get_ref())?))
     }
 
     async fn list_usage(&self, _: Request<ListUsageRequest>) -> Result<Response<VmUsages>, Status> {
-        Ok(Response::new(telemetry::usages_here(&self.place)))
+        Ok(Response::new(telemetry::list_usage(&self.local)))
     }
 
     async fn listening(&self, _: Request<ListeningRequest>) -> Result<Response<ListeningResponse>, Status> {
-        let member = self.place.node.member().map_err(ApiError::from)?;
+        let member = self.local.node.member().map_err(ApiError::from)?;
         Ok(Response::new(ListeningResponse {
             cluster_id: member.cluster_id().to_owned(),
-            since_revision: self.place.backend.cache.listens_since(),
+            since_revision: self.local.backend.cache.listening_revision(),
             now_ms: plasmavmc_store::clock::wall_ms(),
         }))
     }
 }
 
-fn disks_of(place: &Host) -> Result<&Disks, ApiError> {
-    place.disks.as_ref().ok_or(ApiError::Witness)
+fn require_disks(local: &LocalNode) -> Result<&DiskManager, ApiError> {
+    local.disks.as_ref().ok_or(ApiError::Witness)
 }
 
 /// The id that a server sends.
-fn vm_in(text: &str) -> Result<VmId, ApiError> {
+fn parse_vm_id(text: &str) -> Result<VmId, ApiError> {
     Ok(text.parse()?)
 }

@@ -1,54 +1,56 @@
 //! What the guests on this host report.
 
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::telemetry::silent;
+use plasmavmc_api::telemetry::agent_not_running;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::agent::Telemetry;
 use plasmavmc_proto::api::{GetVmTelemetryRequest, VmUsages};
 use plasmavmc_types::VmId;
 use prost::Message;
 
-use super::Host;
+use super::LocalNode;
 
 /// The reports of a VM on this host.
-pub fn here(place: &Host, vm: VmId, request: &GetVmTelemetryRequest) -> Result<Telemetry, ApiError> {
-    let known = place.consoles.telemetry(vm, |telemetry| Some(telemetry.with_history()));
-    let known = known.filter(|known| request.from_host || known.latest.is_some());
-    known.map(|known| shown(&known)).ok_or_else(|| silent(&request.id))
+pub fn get(local: &LocalNode, vm: VmId, request: &GetVmTelemetryRequest) -> Result<Telemetry, ApiError> {
+    let report = local.consoles.telemetry(vm, |telemetry| Some(telemetry.with_history()));
+    let report = report.filter(|report| request.from_host || report.latest.is_some());
+    report
+        .map(|report| to_api(&report))
+        .ok_or_else(|| agent_not_running(&request.id))
 }
 
 /// What the VMs on this host use now.
-pub fn usages_here(place: &Host) -> VmUsages {
-    let usage = |vm: VmId| Some((vm.to_string(), current(place, vm)?.current?));
+pub fn list_usage(local: &LocalNode) -> VmUsages {
+    let usage = |vm: VmId| Some((vm.to_string(), current(local, vm)?.current?));
     VmUsages {
-        vms: place.consoles.vms().into_iter().filter_map(usage).collect(),
+        vms: local.consoles.vms().into_iter().filter_map(usage).collect(),
     }
 }
 
-fn current(place: &Host, vm: VmId) -> Option<Telemetry> {
-    place
+fn current(local: &LocalNode, vm: VmId) -> Option<Telemetry> {
+    local
         .consoles
-        .telemetry(vm, |telemetry| Some(shown(&telemetry.current())))
+        .telemetry(vm, |telemetry| Some(to_api(&telemetry.current())))
 }
 
 /// The latest report of a VM, if it runs on this host.
-pub fn latest(place: &Host, vm: VmId) -> Option<Telemetry> {
-    let known = place.consoles.telemetry(vm, |telemetry| telemetry.latest())?;
-    Some(shown(&known))
+pub fn latest(local: &LocalNode, vm: VmId) -> Option<Telemetry> {
+    let report = local.consoles.telemetry(vm, |telemetry| telemetry.latest())?;
+    Some(to_api(&report))
 }
 
 /// What is known of all VMs on this host, with their names.
-pub fn all_here(place: &Host) -> Vec<(String, Telemetry)> {
+pub fn list(local: &LocalNode) -> Vec<(String, Telemetry)> {
     let name = |view: &ClusterView, vm: VmId| {
         let record = view.vms.get(&vm)?.record.as_ref()?;
         Some(record.value.spec().name.to_string())
     };
-    let vms = place.consoles.vms().into_iter();
-    vms.filter_map(|vm| Some((place.backend.cache.read(|view| name(view, vm))?, current(place, vm)?)))
+    let vms = local.consoles.vms().into_iter();
+    vms.filter_map(|vm| Some((local.backend.cache.read(|view| name(view, vm))?, current(local, vm)?)))
         .collect()
 }
 
 /// The agent and the API have types of their own, which come from the same file.
-fn shown(known: &impl Message) -> Telemetry {
-    Telemetry::decode(known.encode_to_vec().as_slice()).unwrap_or_default()
+fn to_api(report: &impl Message) -> Telemetry {
+    Telemetry::decode(report.encode_to_vec().as_slice()).unwrap_or_default()
 }

@@ -1,79 +1,79 @@
 //! Lists and deletes the volumes in the pools of this host.
 
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::volumes::{check_free, named, not_found, stays};
+use plasmavmc_api::volumes::{cannot_delete, check_unused, not_found, parse_volume_file};
 use plasmavmc_core::vms::volumes::is_gone;
-use plasmavmc_kvm::machine::Phase;
+use plasmavmc_kvm::machine::QemuPhase;
 use plasmavmc_proto::api::{DeleteVolumeRequest, ListVolumesRequest, ListVolumesResponse, PoolVolume};
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, PoolName, VmId, Volume};
 use tonic::Code;
 
-use super::Host;
-use crate::agent::pool_volumes::{Found, VolumeError};
+use super::LocalNode;
+use crate::agent::pool_volumes::{VolumeError, VolumeFileInfo};
 
 /// The disk with this volume that a VM on this host has now; empty: none.
-fn open_disk(place: &Host, volume: &Volume, vm: VmId) -> String {
-    let Ok(machine) = place.consoles.machine(vm) else {
+fn attached_disk_name(local: &LocalNode, volume: &Volume, vm: VmId) -> String {
+    let Ok(machine) = local.consoles.machine(vm) else {
         return String::new();
     };
     let state = machine.state().borrow().clone();
-    let is_meant = |disk: &&Disk| disk.own_volume().as_ref() == Some(volume);
-    match state.spec.disks.iter().find(is_meant) {
-        Some(disk) if !matches!(state.phase, Phase::Gone(_)) => disk.name.to_string(),
+    let uses_volume = |disk: &&Disk| disk.own_volume().as_ref() == Some(volume);
+    match state.spec.disks.iter().find(uses_volume) {
+        Some(disk) if !matches!(state.phase, QemuPhase::Gone(_)) => disk.name.to_string(),
         _ => String::new(),
     }
 }
 
 /// The volumes in the pools of this host.
-pub(super) async fn list_here(place: &Host, request: &ListVolumesRequest) -> Result<ListVolumesResponse, ApiError> {
-    let volumes = place.volumes.as_ref().ok_or(ApiError::Witness)?;
+pub(super) async fn list(local: &LocalNode, request: &ListVolumesRequest) -> Result<ListVolumesResponse, ApiError> {
+    let volumes = local.volumes.as_ref().ok_or(ApiError::Witness)?;
     let pool = match request.pool.as_str() {
         "" => None,
         pool => Some(PoolName::new(pool)?),
     };
     let (found, missing) = volumes.list(pool.as_ref()).await;
-    let told = |found: Found| PoolVolume {
+    let to_proto = |found: VolumeFileInfo| PoolVolume {
         pool: found.volume.pool.to_string(),
         name: found.volume.file_name(found.vm),
         size_mb: found.size_bytes.map_or(0, |bytes| bytes.div_ceil(1 << 20)),
         used_bytes: found.used_bytes,
-        disk: open_disk(place, &found.volume, found.vm),
+        disk: attached_disk_name(local, &found.volume, found.vm),
         ..PoolVolume::default()
     };
     Ok(ListVolumesResponse {
-        volumes: found.into_iter().map(told).collect(),
-        missing: missing.iter().map(|error| chain(error)).collect(),
+        volumes: found.into_iter().map(to_proto).collect(),
+        missing: missing.iter().map(|error| error_chain(error)).collect(),
     })
 }
 
 /// Deletes a volume in a pool of this host.
-pub(super) async fn delete_here(place: &Host, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
-    let volumes = place.volumes.as_ref().ok_or(ApiError::Witness)?;
-    let (volume, vm) = named(&request.pool, &request.name).ok_or_else(|| not_found(request, Vec::new()))?;
+pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
+    let volumes = local.volumes.as_ref().ok_or(ApiError::Witness)?;
+    let (volume, vm) = parse_volume_file(&request.pool, &request.name).ok_or_else(|| not_found(request, Vec::new()))?;
     let failed = |error: VolumeError| {
         let code = match error {
-            VolumeError::Used(_) => Code::FailedPrecondition,
+            VolumeError::InUse(_) => Code::FailedPrecondition,
             _ => Code::Unavailable,
         };
-        stays(&volume, code, chain(&error))
+        cannot_delete(&volume, code, error_chain(&error))
     };
     if !volumes.has_unused(&volume, vm).await.map_err(failed)? {
         // Another host that shares the pool may have been quicker.
-        volumes.forget(volume, vm).await;
+        volumes.notify_deleted(volume, vm).await;
         return Err(not_found(request, Vec::new()));
     }
     // The record is read after the file: a file is created only after the record of its VM.
-    place.backend.catch_up().await?;
-    let is_gone = place.backend.cache.read(|view| {
-        check_free(view, request)?;
+    local.backend.catch_up().await?;
+    let is_gone = local.backend.cache.read(|view| {
+        check_unused(view, request)?;
         Ok::<_, ApiError>(is_gone(view, vm))
     })?;
-    if place.backend.cache.problems() > 0 {
+    if local.backend.cache.unreadable_count() > 0 {
         let why = "its host cannot read some records written by a newer version: upgrade that host first";
-        return Err(stays(&volume, Code::FailedPrecondition, why.to_owned()));
+        return Err(cannot_delete(&volume, Code::FailedPrecondition, why.to_owned()));
     }
     volumes.remove(&volume, vm, is_gone).await.map_err(failed)?;
-    volumes.forget(volume, vm).await;
+    volumes.notify_deleted(volume, vm).await;
     Ok(())
 }

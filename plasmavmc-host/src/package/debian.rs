@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use super::PackageError;
 
 pub const NAME: &str = "plasmavmc";
-const ENDS_WITHIN: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// It asks nothing, keeps the settings of the host, removes nothing, and waits for other users of apt.
-const INSTALL: [&str; 9] = [
+const INSTALL_ARGS: [&str; 9] = [
     "install",
     "--yes",
     "--reinstall",
@@ -27,10 +27,10 @@ const INSTALL: [&str; 9] = [
     "-o",
     "DPkg::Lock::Timeout=300",
 ];
-const SHOWN_LINES: usize = 4;
+const TAIL_LINES: usize = 4;
 
 #[derive(Debug)]
-pub struct Installed {
+pub struct InstalledPackage {
     pub version: String,
     pub is_configured: bool,
 }
@@ -48,13 +48,16 @@ fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// Returns what it prints. `what` says what its failure means.
 async fn run(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
-    let failed = |said| PackageError::Program { what, said };
+    let failed = |output_text| PackageError::Program {
+        what,
+        said: output_text,
+    };
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let ended = async { command.kill_on_drop(true).launch().await?.wait_with_output().await };
-    let output = timeout(ENDS_WITHIN, ended).await;
+    let output = timeout(COMMAND_TIMEOUT, ended).await;
     let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let output = output.map_err(|error| failed(error.to_string()))?;
     match output.status.success() {
@@ -67,17 +70,17 @@ async fn run(what: &'static str, command: &mut Command) -> Result<String, Packag
 pub fn last_lines(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output);
     let lines: Vec<&str> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    lines[lines.len().saturating_sub(SHOWN_LINES)..].join(" ")
+    lines[lines.len().saturating_sub(TAIL_LINES)..].join(" ")
 }
 
-pub async fn installed() -> Result<Installed, PackageError> {
+pub async fn installed() -> Result<InstalledPackage, PackageError> {
     let mut query = command("dpkg-query");
     query.args(["--show", "--showformat=${Version} ${db:Status-Status}", NAME]);
-    let said = run("the package is not installed", &mut query)
+    let output_text = run("the package is not installed", &mut query)
         .await
         .unwrap_or_default();
-    let (version, status) = said.split_once(' ').ok_or(PackageError::NotPackaged)?;
-    Ok(Installed {
+    let (version, status) = output_text.split_once(' ').ok_or(PackageError::NotPackaged)?;
+    Ok(InstalledPackage {
         version: version.to_owned(),
         is_configured: status == "installed",
     })
@@ -104,7 +107,7 @@ pub async fn is_older(version: &str, than: &str) -> bool {
 
 pub async fn simulate_install(package: &Path) -> Result<(), PackageError> {
     let mut install = command("apt-get");
-    install.arg("--simulate").args(INSTALL).arg(package);
+    install.arg("--simulate").args(INSTALL_ARGS).arg(package);
     run("the package cannot be installed", &mut install).await.map(drop)
 }
 
@@ -120,7 +123,7 @@ pub async fn unpack(package: &Path, directory: &Path) -> Result<(), PackageError
 }
 
 /// Whether a server runs on this system, and understands the settings of this host.
-pub async fn try_server(program: &Path) -> Result<(), PackageError> {
+pub async fn check_server(program: &Path) -> Result<(), PackageError> {
     let settings = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PLASMAVMC_"));
     let mut server = command(program);
     server.envs(settings).arg("--check-config");
@@ -133,7 +136,7 @@ pub async fn try_server(program: &Path) -> Result<(), PackageError> {
 pub async fn begin_install(package: &Path, lock: File, log: File, exit_status: &Path) -> io::Result<()> {
     let mut shell = command("sh");
     shell.args(["-c", r#"apt-get "$@" </dev/null 2>&1; echo $? >"$0""#]);
-    shell.arg(exit_status).args(INSTALL).arg(package);
+    shell.arg(exit_status).args(INSTALL_ARGS).arg(package);
     shell.stdin(lock).stdout(log).stderr(Stdio::null()).process_group(0);
     shell.launch().await.map(drop)
 }

@@ -18,10 +18,10 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::{Stream, StreamExt};
-use plasmavmc_kvm::machine::Host;
+use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_proto::api::HostPackage;
 use plasmavmc_proto::api::host_package::State;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
@@ -30,8 +30,8 @@ use tokio::time::timeout;
 
 const SERVER: &str = "usr/bin/plasmavmc-server";
 const GUARD: &str = "usr/bin/plasmavmc-guard";
-const LARGEST_BYTES: usize = 512 << 20;
-const NEXT_PIECE_WITHIN: Duration = Duration::from_secs(60);
+const MAX_PACKAGE_BYTES: usize = 512 << 20;
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const PACKAGE: &str = "plasmavmc.deb";
 const CHECKED: &str = "checked.json";
@@ -56,16 +56,16 @@ pub enum PackageError {
     #[error("a package installation is in progress: wait for it to finish")]
     Installing,
     #[error("the package is incomplete, or its SHA-256 does not match")]
-    Damaged,
+    Corrupt,
     #[error("the package was not uploaded to the host")]
-    NotSent,
+    NotUploaded,
     #[error("the file contains package {0}, not plasmavmc")]
-    Foreign(String),
+    WrongPackage(String),
     #[error(
         "cannot downgrade from version {has} to {offered}: an older server might be unable to \
          read the cluster state"
     )]
-    Older { has: String, offered: String },
+    Downgrade { has: String, offered: String },
     #[error("{what}: {said}")]
     Program { what: &'static str, said: String },
     #[error("cannot store the package: {0}")]
@@ -74,7 +74,7 @@ pub enum PackageError {
 
 /// A package that this host could install and run.
 #[derive(Debug, Serialize, Deserialize)]
-struct Checked {
+struct VerifiedPackage {
     sha256: String,
     version: String,
     /// The digests of its programs.
@@ -84,16 +84,16 @@ struct Checked {
 
 /// The upgrades of this host.
 #[derive(Debug)]
-pub struct Packages {
+pub struct PackageInstaller {
     /// Held during each call.
     directory: Mutex<PathBuf>,
     /// `None` on a witness, which has no guard.
-    kvm: Option<Arc<Host>>,
+    kvm: Option<Arc<Hypervisor>>,
     is_forbidden: bool,
 }
 
-impl Packages {
-    pub fn new(state: &Path, kvm: Option<Arc<Host>>, is_forbidden: bool) -> Self {
+impl PackageInstaller {
+    pub fn new(state: &Path, kvm: Option<Arc<Hypervisor>>, is_forbidden: bool) -> Self {
         Self {
             directory: Mutex::new(state.join("upgrade")),
             kvm,
@@ -101,7 +101,7 @@ impl Packages {
         }
     }
 
-    fn refuse(&self) -> Result<(), PackageError> {
+    fn check_allowed(&self) -> Result<(), PackageError> {
         if self.is_forbidden {
             return Err(PackageError::Forbidden);
         }
@@ -118,7 +118,7 @@ impl Packages {
         sha256: &str,
         pieces: impl Stream<Item = Vec<u8>>,
     ) -> Result<HostPackage, PackageError> {
-        self.refuse()?;
+        self.check_allowed()?;
         let directory = self.directory.lock().await;
         fs::create_dir_all(&*directory)?;
         if is_installing(&directory)? {
@@ -140,16 +140,16 @@ impl Packages {
             directory.join(CHECKED),
             serde_json::to_vec(&checked?).map_err(io::Error::from)?,
         )?;
-        self.look(&directory, sha256).await
+        self.status(&directory, sha256).await
     }
 
     /// Begins the installation, unless it is under way or done.
     pub async fn install(&self, sha256: &str) -> Result<HostPackage, PackageError> {
-        self.refuse()?;
+        self.check_allowed()?;
         let directory = self.directory.lock().await;
-        let found = self.look(&directory, sha256).await?;
+        let found = self.status(&directory, sha256).await?;
         match found.state() {
-            State::Absent => return Err(PackageError::NotSent),
+            State::Absent => return Err(PackageError::NotUploaded),
             State::Installing | State::Runs => return Ok(found),
             _ => {}
         }
@@ -162,31 +162,34 @@ impl Packages {
         );
         let log = File::create(directory.join(LOG))?;
         debian::begin_install(&directory.join(PACKAGE), lock, log, &directory.join(EXIT_STATUS)).await?;
-        self.look(&directory, sha256).await
+        self.status(&directory, sha256).await
     }
 
     pub async fn get(&self, sha256: &str) -> Result<HostPackage, PackageError> {
-        self.refuse()?;
-        self.look(&self.directory.lock().await, sha256).await
+        self.check_allowed()?;
+        self.status(&self.directory.lock().await, sha256).await
     }
 
-    async fn look(&self, directory: &Path, sha256: &str) -> Result<HostPackage, PackageError> {
-        let told = |state: State, version: &str, problem: String| HostPackage {
+    async fn status(&self, directory: &Path, sha256: &str) -> Result<HostPackage, PackageError> {
+        let response = |state: State, version: &str, problem: String| HostPackage {
             host: String::new(),
             state: state.into(),
             version: version.to_owned(),
             problem,
         };
         let checked = fs::read(directory.join(CHECKED)).ok();
-        let checked = checked.and_then(|bytes| serde_json::from_slice::<Checked>(&bytes).ok());
+        let checked = checked.and_then(|bytes| serde_json::from_slice::<VerifiedPackage>(&bytes).ok());
         let Some(checked) = checked.filter(|it| it.sha256 == sha256) else {
-            return Ok(told(State::Absent, "", String::new()));
+            return Ok(response(State::Absent, "", String::new()));
         };
         if is_installing(directory)? {
-            return Ok(told(State::Installing, &checked.version, String::new()));
+            return Ok(response(State::Installing, &checked.version, String::new()));
         }
         let exit_status = fs::read_to_string(directory.join(EXIT_STATUS)).ok();
-        let (state, problem) = match (exit_status.as_deref().map(str::trim), self.what_is_old(&checked).await?) {
+        let (state, problem) = match (
+            exit_status.as_deref().map(str::trim),
+            self.find_outdated(&checked).await?,
+        ) {
             (Some("0") | None, None) => (State::Runs, String::new()),
             (Some("0"), Some(old)) => (State::Installed, old),
             (None, Some(_)) => (State::Received, String::new()),
@@ -196,11 +199,11 @@ impl Packages {
                 (State::Failed, format!("apt-get failed: {said} (see {})", log.display()))
             }
         };
-        Ok(told(state, &checked.version, problem))
+        Ok(response(state, &checked.version, problem))
     }
 
     /// What on this host is not as in the package.
-    async fn what_is_old(&self, package: &Checked) -> Result<Option<String>, PackageError> {
+    async fn find_outdated(&self, package: &VerifiedPackage) -> Result<Option<String>, PackageError> {
         if !debian::installed()
             .await
             .is_ok_and(|it| it.version == package.version && it.is_configured)
@@ -216,7 +219,7 @@ impl Packages {
         let runs = match kvm.guard_client.pid().await {
             Ok(None) => return Ok(None),
             Ok(Some(pid)) => digest(format!("/proc/{pid}/exe").into()).await.ok(),
-            Err(error) => return Ok(Some(format!("the guard is not responding: {}", chain(&error)))),
+            Err(error) => return Ok(Some(format!("the guard is not responding: {}", error_chain(&error)))),
         };
         Ok((runs.as_ref() != Some(&package.guard)).then(|| "the guard is still running the old version".to_owned()))
     }
@@ -225,9 +228,9 @@ impl Packages {
 async fn store(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -> Result<(), PackageError> {
     let mut file = tokio::fs::File::create(path).await?;
     let (mut pieces, mut hash, mut bytes) = (std::pin::pin!(pieces), Sha256::new(), 0);
-    while let Ok(Some(piece)) = timeout(NEXT_PIECE_WITHIN, pieces.next()).await {
+    while let Ok(Some(piece)) = timeout(CHUNK_TIMEOUT, pieces.next()).await {
         bytes += piece.len();
-        if bytes > LARGEST_BYTES {
+        if bytes > MAX_PACKAGE_BYTES {
             return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
         }
         hash.update(&piece);
@@ -236,28 +239,28 @@ async fn store(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -
     file.flush().await?;
     file.sync_all().await?;
     let arrived: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    (arrived == sha256).then_some(()).ok_or(PackageError::Damaged)
+    (arrived == sha256).then_some(()).ok_or(PackageError::Corrupt)
 }
 
 /// Finds what would go wrong in the middle of an upgrade, before any host is changed.
-async fn check(directory: &Path, sha256: &str) -> Result<Checked, PackageError> {
+async fn check(directory: &Path, sha256: &str) -> Result<VerifiedPackage, PackageError> {
     let (package, unpacked) = (directory.join(PACKAGE), directory.join(UNPACKED));
     let name = debian::field(&package, "Package").await?;
     if name != debian::NAME {
-        return Err(PackageError::Foreign(name));
+        return Err(PackageError::WrongPackage(name));
     }
     let (has, version) = (
         debian::installed().await?.version,
         debian::field(&package, "Version").await?,
     );
     if debian::is_older(&version, &has).await {
-        return Err(PackageError::Older { has, offered: version });
+        return Err(PackageError::Downgrade { has, offered: version });
     }
     remove(&unpacked)?;
     debian::unpack(&package, &unpacked).await?;
     debian::simulate_install(&package).await?;
-    debian::try_server(&unpacked.join(SERVER)).await?;
-    Ok(Checked {
+    debian::check_server(&unpacked.join(SERVER)).await?;
+    Ok(VerifiedPackage {
         sha256: sha256.to_owned(),
         version,
         server: digest(unpacked.join(SERVER)).await?,
@@ -313,7 +316,7 @@ mod tests {
             async |pieces: &[&str]| store(&path, OF_ABC, stream::iter(pieces).map(|it| it.as_bytes().to_vec())).await;
         assert!(stored(&["a", "bc"]).await.is_ok());
         for wrong in [&["a"][..], &["a", "bd"], &[]] {
-            assert!(matches!(stored(wrong).await, Err(PackageError::Damaged)), "{wrong:?}");
+            assert!(matches!(stored(wrong).await, Err(PackageError::Corrupt)), "{wrong:?}");
         }
     }
 
@@ -321,7 +324,7 @@ mod tests {
     async fn nothing_is_taken_by_a_host_that_forbids_it_or_has_no_package() {
         let directory = tempfile::tempdir().unwrap();
         let sent = async |is_forbidden| {
-            Packages::new(directory.path(), None, is_forbidden)
+            PackageInstaller::new(directory.path(), None, is_forbidden)
                 .receive("", stream::empty())
                 .await
         };

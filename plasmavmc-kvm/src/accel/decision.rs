@@ -35,7 +35,7 @@ impl fmt::Display for Accelerator {
 /// The setting in the configuration: `accel = kvm | tcg | auto`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Wanted {
+pub enum AccelSetting {
     /// Use KVM, or fail.
     Kvm,
     /// Use TCG without trying KVM.
@@ -45,15 +45,15 @@ pub enum Wanted {
     Auto,
 }
 
-impl FromStr for Wanted {
-    type Err = Refusal;
+impl FromStr for AccelSetting {
+    type Err = AccelSelectionError;
 
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, AccelSelectionError> {
         match text {
-            "kvm" => Ok(Wanted::Kvm),
-            "tcg" => Ok(Wanted::Tcg),
-            "auto" => Ok(Wanted::Auto),
-            _ => Err(Refusal::UnknownWord { word: text.to_owned() }),
+            "kvm" => Ok(AccelSetting::Kvm),
+            "tcg" => Ok(AccelSetting::Tcg),
+            "auto" => Ok(AccelSetting::Auto),
+            _ => Err(AccelSelectionError::InvalidSetting { word: text.to_owned() }),
         }
     }
 }
@@ -61,7 +61,7 @@ impl FromStr for Wanted {
 /// The outcome of a trial with KVM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
+pub enum KvmProbeOutcome {
     /// The trial guest finished.
     Ran,
     /// /dev/kvm does not exist or cannot be opened.
@@ -76,77 +76,77 @@ pub enum Outcome {
     QemuEnded { how: String, said: String },
 }
 
-impl Outcome {
+impl KvmProbeOutcome {
     /// One sentence for users, without a full stop.
-    pub fn sentence(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
-            Outcome::Ran => "the KVM test passed".to_owned(),
-            Outcome::NoDevice { problem } => format!("cannot open /dev/kvm: {problem}"),
-            Outcome::TooSlow { after } => format!(
+            KvmProbeOutcome::Ran => "the KVM test passed".to_owned(),
+            KvmProbeOutcome::NoDevice { problem } => format!("cannot open /dev/kvm: {problem}"),
+            KvmProbeOutcome::TooSlow { after } => format!(
                 "the KVM test timed out after {} ms (common when hardware virtualization is \
                  nested, or disabled in the outer hypervisor)",
                 after.as_millis()
             ),
-            Outcome::Miscomputed => "the KVM test returned a wrong result".to_owned(),
-            Outcome::Reset => "the KVM test failed with a CPU reset in 64-bit mode".to_owned(),
-            Outcome::QemuEnded { how, said } if said.is_empty() => {
+            KvmProbeOutcome::Miscomputed => "the KVM test returned a wrong result".to_owned(),
+            KvmProbeOutcome::Reset => "the KVM test failed with a CPU reset in 64-bit mode".to_owned(),
+            KvmProbeOutcome::QemuEnded { how, said } if said.is_empty() => {
                 format!("QEMU exited during the KVM test ({how})")
             }
-            Outcome::QemuEnded { how, said } => format!("QEMU exited during the KVM test ({how}): {said}"),
+            KvmProbeOutcome::QemuEnded { how, said } => format!("QEMU exited during the KVM test ({how}): {said}"),
         }
     }
 }
 
 /// Why no accelerator can be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AccelSelectionError {
     #[error("invalid accel = {word:?}: expected kvm, tcg or auto")]
-    UnknownWord { word: String },
+    InvalidSetting { word: String },
     #[error("CPU architecture {architecture} is not supported: VMs run on x86_64 hosts only")]
-    Architecture { architecture: String },
+    UnsupportedArchitecture { architecture: String },
     #[error("accel = kvm, but {sentence}: repair KVM on this host, or set accel = auto or tcg")]
     KvmUnusable { sentence: String },
 }
 
 /// The accelerator to use, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decision {
+pub struct AccelDecision {
     pub accelerator: Accelerator,
     /// One sentence for users, without a full stop.
     pub reason: String,
 }
 
 /// Refuses hosts whose architecture cannot run our guests, whatever the configuration says.
-pub fn check_architecture(architecture: &str) -> Result<(), Refusal> {
+pub fn check_architecture(architecture: &str) -> Result<(), AccelSelectionError> {
     match architecture {
         "x86_64" => Ok(()),
-        other => Err(Refusal::Architecture {
+        other => Err(AccelSelectionError::UnsupportedArchitecture {
             architecture: other.to_owned(),
         }),
     }
 }
 
 /// Decides without a trial, where that is possible.
-pub fn without_trial(wanted: Wanted) -> Option<Decision> {
-    (wanted == Wanted::Tcg).then(|| Decision {
+pub fn decide_without_probe(setting: AccelSetting) -> Option<AccelDecision> {
+    (setting == AccelSetting::Tcg).then(|| AccelDecision {
         accelerator: Accelerator::Tcg,
         reason: "emulation is configured (accel = tcg)".to_owned(),
     })
 }
 
 /// Decides after the trial.
-pub fn decide(wanted: Wanted, outcome: &Outcome) -> Result<Decision, Refusal> {
-    if let Some(decision) = without_trial(wanted) {
+pub fn decide(setting: AccelSetting, outcome: &KvmProbeOutcome) -> Result<AccelDecision, AccelSelectionError> {
+    if let Some(decision) = decide_without_probe(setting) {
         return Ok(decision);
     }
-    let sentence = outcome.sentence();
-    match (outcome, wanted) {
-        (Outcome::Ran, _) => Ok(Decision {
+    let sentence = outcome.describe();
+    match (outcome, setting) {
+        (KvmProbeOutcome::Ran, _) => Ok(AccelDecision {
             accelerator: Accelerator::Kvm,
             reason: sentence,
         }),
-        (_, Wanted::Kvm) => Err(Refusal::KvmUnusable { sentence }),
-        (_, Wanted::Auto | Wanted::Tcg) => Ok(Decision {
+        (_, AccelSetting::Kvm) => Err(AccelSelectionError::KvmUnusable { sentence }),
+        (_, AccelSetting::Auto | AccelSetting::Tcg) => Ok(AccelDecision {
             accelerator: Accelerator::Tcg,
             reason: sentence,
         }),
@@ -157,17 +157,17 @@ pub fn decide(wanted: Wanted, outcome: &Outcome) -> Result<Decision, Refusal> {
 mod tests {
     use super::*;
 
-    fn failures() -> Vec<Outcome> {
+    fn failures() -> Vec<KvmProbeOutcome> {
         vec![
-            Outcome::NoDevice {
+            KvmProbeOutcome::NoDevice {
                 problem: "No such file or directory".to_owned(),
             },
-            Outcome::TooSlow {
+            KvmProbeOutcome::TooSlow {
                 after: Duration::from_secs(2),
             },
-            Outcome::Miscomputed,
-            Outcome::Reset,
-            Outcome::QemuEnded {
+            KvmProbeOutcome::Miscomputed,
+            KvmProbeOutcome::Reset,
+            KvmProbeOutcome::QemuEnded {
                 how: "signal 6".to_owned(),
                 said: "error: failed to set MSR 0x345".to_owned(),
             },
@@ -176,32 +176,34 @@ mod tests {
 
     #[test]
     fn kvm_is_used_only_after_it_ran_a_guest() {
-        for wanted in [Wanted::Auto, Wanted::Kvm] {
-            let decision = decide(wanted, &Outcome::Ran).unwrap();
+        for setting in [AccelSetting::Auto, AccelSetting::Kvm] {
+            let decision = decide(setting, &KvmProbeOutcome::Ran).unwrap();
             assert_eq!(decision.accelerator, Accelerator::Kvm);
         }
         for outcome in failures() {
-            let decision = decide(Wanted::Auto, &outcome).unwrap();
+            let decision = decide(AccelSetting::Auto, &outcome).unwrap();
             assert_eq!(decision.accelerator, Accelerator::Tcg, "{outcome:?}");
-            assert_eq!(decision.reason, outcome.sentence());
+            assert_eq!(decision.reason, outcome.describe());
         }
     }
 
     #[test]
     fn who_insists_on_kvm_gets_it_or_the_reason() {
         for outcome in failures() {
-            let refusal = decide(Wanted::Kvm, &outcome).unwrap_err();
-            assert!(refusal.to_string().contains(&outcome.sentence()), "{refusal}");
+            let refusal = decide(AccelSetting::Kvm, &outcome).unwrap_err();
+            assert!(refusal.to_string().contains(&outcome.describe()), "{refusal}");
         }
     }
 
     #[test]
     fn who_wants_tcg_gets_it_even_where_kvm_runs() {
         assert_eq!(
-            decide(Wanted::Tcg, &Outcome::Ran).unwrap().accelerator,
+            decide(AccelSetting::Tcg, &KvmProbeOutcome::Ran).unwrap().accelerator,
             Accelerator::Tcg
         );
-        assert!(without_trial(Wanted::Auto).is_none() && without_trial(Wanted::Kvm).is_none());
+        assert!(
+            decide_without_probe(AccelSetting::Auto).is_none() && decide_without_probe(AccelSetting::Kvm).is_none()
+        );
     }
 
     #[test]
@@ -209,8 +211,8 @@ mod tests {
         assert_eq!(check_architecture("x86_64"), Ok(()));
         let refusal = check_architecture("aarch64").unwrap_err().to_string();
         assert!(refusal.contains("aarch64") && refusal.contains("x86_64"), "{refusal}");
-        let refusal = "xen".parse::<Wanted>().unwrap_err().to_string();
+        let refusal = "xen".parse::<AccelSetting>().unwrap_err().to_string();
         assert!(refusal.contains("\"xen\"") && refusal.contains("auto"), "{refusal}");
-        assert_eq!("auto".parse(), Ok(Wanted::Auto));
+        assert_eq!("auto".parse(), Ok(AccelSetting::Auto));
     }
 }

@@ -15,27 +15,29 @@
 //!
 //! Must never choose KVM without a proof, run longer than its deadline, or trust a success beyond a reboot.
 
+mod cache;
 mod decision;
 mod firmware;
 mod processor;
-mod remembered;
 mod trial;
 
 use std::fs::OpenOptions;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-pub use decision::{Accelerator, Decision, Outcome, Refusal, Wanted, check_architecture, decide};
+pub use decision::{
+    AccelDecision, AccelSelectionError, AccelSetting, Accelerator, KvmProbeOutcome, check_architecture, decide,
+};
 pub use processor::processor;
-pub use trial::{DEADLINE, TrialError};
+pub use trial::{TRIAL_TIMEOUT, TrialError};
 
 const KVM_DEVICE: &str = "/dev/kvm";
 /// The extension of an empty file that says that KVM has run a guest on this host.
-const HAS_WORKED: &str = "kvm-has-worked";
+const KVM_WORKED_MARKER: &str = "kvm-has-worked";
 
 /// What to probe: this QEMU, with the options that the VM will be started with.
 #[derive(Debug, Clone, Copy)]
-pub struct Question<'a> {
+pub struct ProbeTarget<'a> {
     /// A path, or a name to look up in `PATH`.
     pub program: &'a Path,
     /// As in `-machine`, without `accel=`.
@@ -46,13 +48,13 @@ pub struct Question<'a> {
 
 /// The chosen accelerator, and how it was chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct AccelProbe {
     pub accelerator: Accelerator,
     /// One sentence for users, without a full stop.
     pub reason: String,
-    pub took: Duration,
+    pub duration: Duration,
     /// No trial was run, because there has been one since this host booted.
-    pub remembered: bool,
+    pub is_cached: bool,
     /// Guests are emulated although this host offers KVM, and nobody has asked for that.
     pub is_fallback: bool,
 }
@@ -60,24 +62,24 @@ pub struct Verdict {
 #[derive(Debug, thiserror::Error)]
 pub enum AccelError {
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] AccelSelectionError),
     #[error(transparent)]
     Trial(#[from] TrialError),
     #[error("KVM stopped working on this host: {0}. Retrying; to emulate VMs instead, set accel = tcg")]
-    Lost(String),
+    KvmStoppedWorking(String),
 }
 
 /// The last trial, and how many in a row have failed.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
-struct Tried {
-    outcome: Outcome,
+struct TrialRecord {
+    outcome: KvmProbeOutcome,
     failures: u32,
     at: SystemTime,
 }
 
-impl Tried {
+impl TrialRecord {
     /// A failure may have been a moment of overload. The pause doubles from 15 s to about an hour.
-    fn is_due_again(&self, now: SystemTime) -> bool {
+    fn is_retry_due(&self, now: SystemTime) -> bool {
         let Some(doublings) = self.failures.checked_sub(1) else {
             return false;
         };
@@ -86,67 +88,71 @@ impl Tried {
     }
 }
 
-/// Chooses the accelerator. The result of a trial is kept in the file `memory` until the host reboots.
-pub async fn probe(wanted: Wanted, question: Question<'_>, memory: &Path) -> Result<Verdict, AccelError> {
+/// Chooses the accelerator. The result of a trial is kept in the file `cache_file` until the host reboots.
+pub async fn probe(
+    requested: AccelSetting,
+    target: ProbeTarget<'_>,
+    cache_file: &Path,
+) -> Result<AccelProbe, AccelError> {
     let begun = Instant::now();
     check_architecture(std::env::consts::ARCH)?;
-    let (decision, remembered, is_fallback) = match decision::without_trial(wanted) {
+    let (decision, is_cached, is_fallback) = match decision::decide_without_probe(requested) {
         Some(decision) => (decision, false, false),
         None => {
-            let (outcome, remembered) = outcome(question, memory).await?;
-            let has_worked = memory.with_extension(HAS_WORKED);
-            if outcome != Outcome::Ran && has_worked.exists() {
-                return Err(AccelError::Lost(outcome.sentence()));
+            let (outcome, is_cached) = outcome(target, cache_file).await?;
+            let has_worked = cache_file.with_extension(KVM_WORKED_MARKER);
+            if outcome != KvmProbeOutcome::Ran && has_worked.exists() {
+                return Err(AccelError::KvmStoppedWorking(outcome.describe()));
             }
-            let is_fallback = !matches!(outcome, Outcome::Ran | Outcome::NoDevice { .. });
-            (decide(wanted, &outcome)?, remembered, is_fallback)
+            let is_fallback = !matches!(outcome, KvmProbeOutcome::Ran | KvmProbeOutcome::NoDevice { .. });
+            (decide(requested, &outcome)?, is_cached, is_fallback)
         }
     };
-    Ok(Verdict {
+    Ok(AccelProbe {
         accelerator: decision.accelerator,
         reason: decision.reason,
-        took: begun.elapsed(),
-        remembered,
+        duration: begun.elapsed(),
+        is_cached,
         is_fallback,
     })
 }
 
-async fn outcome(question: Question<'_>, memory: &Path) -> Result<(Outcome, bool), TrialError> {
+async fn outcome(target: ProbeTarget<'_>, cache_file: &Path) -> Result<(KvmProbeOutcome, bool), TrialError> {
     // Not remembered: the check costs nothing, and loading a module or joining a group fixes the problem at once.
     if let Err(problem) = OpenOptions::new().read(true).write(true).open(KVM_DEVICE) {
         let problem = problem.to_string();
-        return Ok((Outcome::NoDevice { problem }, false));
+        return Ok((KvmProbeOutcome::NoDevice { problem }, false));
     }
-    let key = remembered::Key::of(question.program, question.machine, question.cpu);
-    let boot_and_key = remembered::boot_id().zip(key);
-    let recall = |(boot_id, key): &(String, _)| remembered::recall::<Tried>(memory, boot_id, key);
+    let key = cache::ProbeCacheKey::new(target.program, target.machine, target.cpu);
+    let boot_and_key = cache::boot_id().zip(key);
+    let recall = |(boot_id, key): &(String, _)| cache::lookup::<TrialRecord>(cache_file, boot_id, key);
     let failures = match boot_and_key.as_ref().and_then(recall) {
-        Some(tried) if !tried.is_due_again(SystemTime::now()) => return Ok((tried.outcome, true)),
+        Some(tried) if !tried.is_retry_due(SystemTime::now()) => return Ok((tried.outcome, true)),
         tried => tried.map_or(0, |tried| tried.failures),
     };
-    let outcome = trial_with(Accelerator::Kvm, question).await?;
-    let has_run = outcome == Outcome::Ran;
-    let tried = Tried {
+    let outcome = run_trial(Accelerator::Kvm, target).await?;
+    let has_run = outcome == KvmProbeOutcome::Ran;
+    let tried = TrialRecord {
         outcome: outcome.clone(),
         failures: if has_run { 0 } else { failures + 1 },
         at: SystemTime::now(),
     };
     let mark = |()| match has_run {
-        true => std::fs::write(memory.with_extension(HAS_WORKED), ""),
+        true => std::fs::write(cache_file.with_extension(KVM_WORKED_MARKER), ""),
         false => Ok(()),
     };
     if let Some((boot_id, key)) = boot_and_key
-        && let Err(error) = remembered::remember(memory, &boot_id, key, tried).and_then(mark)
+        && let Err(error) = cache::insert(cache_file, &boot_id, key, tried).and_then(mark)
     {
-        tracing::warn!(file = %memory.display(), %error, "failed to save the KVM test result; the test will run again at the next start");
+        tracing::warn!(file = %cache_file.display(), %error, "failed to save the KVM test result; the test will run again at the next start");
     }
     Ok((outcome, false))
 }
 
 /// Runs the trial guest with one accelerator, without using remembered results. With TCG the trial always succeeds,
 /// which shows that a failure with KVM is caused by KVM.
-pub async fn trial_with(accelerator: Accelerator, question: Question<'_>) -> Result<Outcome, TrialError> {
-    trial::run(question.program, accelerator, question.machine, question.cpu).await
+pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Result<KvmProbeOutcome, TrialError> {
+    trial::run(target.program, accelerator, target.machine, target.cpu).await
 }
 
 #[cfg(test)]
@@ -163,13 +169,13 @@ mod tests {
             (99, 3840, true),
         ] {
             let at = SystemTime::UNIX_EPOCH;
-            let tried = Tried {
-                outcome: Outcome::Reset,
+            let tried = TrialRecord {
+                outcome: KvmProbeOutcome::Reset,
                 failures,
                 at,
             };
             assert_eq!(
-                tried.is_due_again(at + Duration::from_secs(after_s)),
+                tried.is_retry_due(at + Duration::from_secs(after_s)),
                 is_due,
                 "{failures} {after_s}"
             );

@@ -12,10 +12,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::{Accelerator, remembered};
+use super::{Accelerator, cache};
 use crate::launcher::Launch;
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The models that hosts agree on, the best one first. Those with protection against Spectre come before those without.
 const MODELS: [&str; 16] = [
     "EPYC-Milan",
@@ -35,33 +35,33 @@ const MODELS: [&str; 16] = [
     "Westmere",
     "Nehalem",
 ];
-const QUESTIONS: &str = r#"{"execute": "qmp_capabilities"}
+const QMP_QUERIES: &str = r#"{"execute": "qmp_capabilities"}
 {"execute": "query-cpu-definitions", "id": "models"}
 {"execute": "query-cpu-model-expansion", "arguments": {"type": "static", "model": {"name": "max"}}, "id": "features"}
 {"execute": "quit"}
 "#;
 
-/// The answer is kept in the file `memory` until the host reboots, or QEMU is replaced.
-pub async fn processor(program: &Path, accelerator: Accelerator, memory: &Path) -> io::Result<Processor> {
+/// The answer is kept in the file `cache_file` until the host reboots, or QEMU is replaced.
+pub async fn processor(program: &Path, accelerator: Accelerator, cache_file: &Path) -> io::Result<Processor> {
     let machine = format!("none,accel={accelerator}");
-    let boot_and_key = remembered::boot_id().zip(remembered::Key::of(program, &machine, "max"));
-    if let Some(known) = boot_and_key
+    let boot_and_key = cache::boot_id().zip(cache::ProbeCacheKey::new(program, &machine, "max"));
+    if let Some(cached) = boot_and_key
         .as_ref()
-        .and_then(|(boot, key)| remembered::recall(memory, boot, key))
+        .and_then(|(boot, key)| cache::lookup(cache_file, boot, key))
     {
-        return Ok(known);
+        return Ok(cached);
     }
-    let answers = timeout(ANSWERS_WITHIN, ask(program, &machine)).await??;
+    let answers = timeout(QUERY_TIMEOUT, query_qemu(program, &machine)).await??;
     let processor =
-        read(&answers, accelerator).ok_or_else(|| io::Error::other("QEMU did not report its CPU models"))?;
+        parse_replies(&answers, accelerator).ok_or_else(|| io::Error::other("QEMU did not report its CPU models"))?;
     if let Some((boot, key)) = boot_and_key {
         // Otherwise QEMU is asked again at the next start of the server.
-        let _ = remembered::remember(memory, &boot, key, processor.clone());
+        let _ = cache::insert(cache_file, &boot, key, processor.clone());
     }
     Ok(processor)
 }
 
-async fn ask(program: &Path, machine: &str) -> io::Result<String> {
+async fn query_qemu(program: &Path, machine: &str) -> io::Result<String> {
     let mut child = Command::new(program)
         .args(["-no-user-config", "-nodefaults", "-display", "none"])
         .args(["-machine", machine, "-qmp", "stdio"])
@@ -73,12 +73,12 @@ async fn ask(program: &Path, machine: &str) -> io::Result<String> {
         .await?;
     // It stays open: QEMU drops the questions that it has not answered when its input ends.
     let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-    input.write_all(QUESTIONS.as_bytes()).await?;
+    input.write_all(QMP_QUERIES.as_bytes()).await?;
     let output = child.wait_with_output().await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn read(answers: &str, accelerator: Accelerator) -> Option<Processor> {
+fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<Processor> {
     let answers: Vec<Value> = answers.lines().flat_map(serde_json::from_str).collect();
     let answer = |id: &str| answers.iter().find(|it| it["id"] == id).map(|it| &it["return"]);
     let defined = answer("models")?.as_array()?;

@@ -22,7 +22,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, timeout_at};
 
-use super::decision::{Accelerator, Outcome};
+use super::decision::{Accelerator, KvmProbeOutcome};
 use super::firmware;
 use crate::launcher::Launch;
 
@@ -30,11 +30,11 @@ use crate::launcher::Launch;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RESUME: &[u8] = br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#;
 /// From the first instruction of the guest. Even nested KVM takes much less than this; TCG needs 100 ms.
-pub const DEADLINE: Duration = Duration::from_secs(2);
+pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a killed QEMU to exit. If the kernel is stuck in KVM, it exits later, without us waiting.
-const KILL_WITHIN: Duration = Duration::from_millis(200);
+const KILL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Enough of an error message to understand it.
-const MAX_COMPLAINT_BYTES: u64 = 4096;
+const MAX_STDERR_BYTES: u64 = 4096;
 
 /// The trial itself could not be run; this says nothing about the accelerator.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,12 @@ pub enum TrialError {
 }
 
 /// Runs the guest with exactly this machine type and CPU model.
-pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &str) -> Result<Outcome, TrialError> {
+pub async fn run(
+    program: &Path,
+    accelerator: Accelerator,
+    machine: &str,
+    cpu: &str,
+) -> Result<KvmProbeOutcome, TrialError> {
     let mut rom = tempfile::NamedTempFile::new().map_err(|source| TrialError::Firmware { source })?;
     rom.write_all(&firmware::image())
         .map_err(|source| TrialError::Firmware { source })?;
@@ -69,11 +74,11 @@ pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &
     let (mut input, mut output) = (child.stdin.take(), child.stdout.take().map(BufReader::new));
     let resumed = timeout_at(Instant::now() + START_TIMEOUT, resume(input.as_mut(), output.as_mut())).await;
     resumed.map_err(|late| TrialError::Wait { source: late.into() })?;
-    let Ok(ended) = timeout_at(Instant::now() + DEADLINE, finish(&mut child)).await else {
+    let Ok(ended) = timeout_at(Instant::now() + TRIAL_TIMEOUT, wait_for_exit(&mut child)).await else {
         child.start_kill().map_err(|source| TrialError::Wait { source })?;
         // Reaped here or, if the kernel delays its end, by the runtime later.
-        let _collected = timeout_at(Instant::now() + KILL_WITHIN, child.wait()).await;
-        return Ok(Outcome::TooSlow { after: DEADLINE });
+        let _collected = timeout_at(Instant::now() + KILL_TIMEOUT, child.wait()).await;
+        return Ok(KvmProbeOutcome::TooSlow { after: TRIAL_TIMEOUT });
     };
     let (status, said) = ended.map_err(|source| TrialError::Wait { source })?;
     Ok(read_outcome(status, &said))
@@ -111,34 +116,34 @@ fn arguments(accelerator: Accelerator, machine: &str, cpu: &str, rom: &Path) -> 
 }
 
 /// Keeps the output up to the limit and discards the rest: a full pipe must not block QEMU.
-async fn finish(child: &mut Child) -> io::Result<(ExitStatus, String)> {
+async fn wait_for_exit(child: &mut Child) -> io::Result<(ExitStatus, String)> {
     let mut said = Vec::new();
     if let Some(mut stderr) = child.stderr.take() {
-        (&mut stderr).take(MAX_COMPLAINT_BYTES).read_to_end(&mut said).await?;
+        (&mut stderr).take(MAX_STDERR_BYTES).read_to_end(&mut said).await?;
         tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
     }
     let status = child.wait().await?;
     Ok((status, String::from_utf8_lossy(&said).into_owned()))
 }
 
-fn read_outcome(status: ExitStatus, said: &str) -> Outcome {
+fn read_outcome(status: ExitStatus, said: &str) -> KvmProbeOutcome {
     match status.code() {
-        Some(firmware::STATUS_PASSED) => Outcome::Ran,
-        Some(firmware::STATUS_FAILED) => Outcome::Miscomputed,
-        Some(0) => Outcome::Reset,
-        code => Outcome::QemuEnded {
+        Some(firmware::STATUS_PASSED) => KvmProbeOutcome::Ran,
+        Some(firmware::STATUS_FAILED) => KvmProbeOutcome::Miscomputed,
+        Some(0) => KvmProbeOutcome::Reset,
+        code => KvmProbeOutcome::QemuEnded {
             how: match (code, status.signal()) {
                 (Some(code), _) => format!("status {code}"),
                 (None, Some(signal)) => format!("signal {signal}"),
                 (None, None) => "no status".to_owned(),
             },
-            said: complaint(said),
+            said: error_line(said),
         },
     }
 }
 
 /// The last line that is not a warning, as a single line, without the program's own name.
-fn complaint(said: &str) -> String {
+fn error_line(said: &str) -> String {
     let lines = || said.lines().map(str::trim).filter(|line| !line.is_empty());
     let line = lines()
         .rfind(|line| !line.contains("warning:"))
@@ -163,14 +168,14 @@ mod tests {
 
     #[test]
     fn an_end_is_read_for_what_it_is() {
-        assert_eq!(read_outcome(exited(85), ""), Outcome::Ran);
-        assert_eq!(read_outcome(exited(43), ""), Outcome::Miscomputed);
-        assert_eq!(read_outcome(exited(0), ""), Outcome::Reset);
+        assert_eq!(read_outcome(exited(85), ""), KvmProbeOutcome::Ran);
+        assert_eq!(read_outcome(exited(43), ""), KvmProbeOutcome::Miscomputed);
+        assert_eq!(read_outcome(exited(0), ""), KvmProbeOutcome::Reset);
         let ended = read_outcome(
             exited(1),
             "qemu-system-x86_64: warning: old\nqemu-system-x86_64: no such CPU\n",
         );
-        let expected = Outcome::QemuEnded {
+        let expected = KvmProbeOutcome::QemuEnded {
             how: "status 1".to_owned(),
             said: "no such CPU".to_owned(),
         };
@@ -179,7 +184,7 @@ mod tests {
             ExitStatus::from_raw(6),
             "error: failed to set MSR 0x345\nqemu-system-x86_64: kvm.c:1",
         );
-        assert!(matches!(aborted, Outcome::QemuEnded { how, .. } if how == "signal 6"));
+        assert!(matches!(aborted, KvmProbeOutcome::QemuEnded { how, .. } if how == "signal 6"));
     }
 
     #[test]

@@ -8,23 +8,23 @@
 //! Must never happen: a QEMU killed because we do not know it; a directory removed while a process uses it; a VM
 //! reported as stopped while any process with its id runs.
 
-mod judge;
+mod classify;
 mod proc;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use plasmavmc_guard::wire::{ExitReason, Held, Key};
+use plasmavmc_guard::wire::{ChildInfo, ChildKey, ExitReason};
 use plasmavmc_types::VmId;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-pub use judge::{DirectoryEvidence, Evidence, RecordEvidence, Verdict, judge};
+pub use classify::{AdoptionEvidence, AdoptionVerdict, DirectoryEvidence, RecordEvidence, classify};
 
 use crate::guard_client::GuardClientError;
-use crate::machine::{Host, Machine, MachineError, last_words, take_over};
-use crate::runtime::{Found, RuntimeDirectory, RuntimeError, scan};
+use crate::machine::{Hypervisor, Machine, MachineError, log_tail, reattach};
+use crate::runtime::{RuntimeDirectory, RuntimeError, RuntimeScan, scan};
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
@@ -36,166 +36,170 @@ pub enum AdoptError {
 
 /// A VM that ended while no server was running.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
-    pub key: Key,
+pub struct ExitedVm {
+    pub key: ChildKey,
     pub exit: ExitReason,
-    pub last_words: String,
+    pub log_tail: String,
 }
 
 /// What was found on a host.
 #[derive(Debug, Default)]
-pub struct Inheritance {
+pub struct AdoptionReport {
     /// Running VMs that we own again. One whose guest has never executed is in phase `Prepared`.
     pub machines: Vec<Machine>,
-    pub ended: Vec<Ended>,
+    pub exited: Vec<ExitedVm>,
     /// VMs that no longer run, whose leftover directories were removed.
     pub cleared: Vec<VmId>,
     /// VMs that could not be adopted and must not be touched without an order, with the reason.
-    pub left_alone: BTreeMap<VmId, String>,
+    pub skipped: BTreeMap<VmId, String>,
     /// Entries among the runtime directories that are not runtime directories.
-    pub strangers: Vec<PathBuf>,
+    pub unknown_entries: Vec<PathBuf>,
 }
 
 /// How many QMP monitors are contacted in parallel: one that does not respond must not delay the others.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT: usize = 16;
 
 /// Finds all VMs on this host, and adopts those that it can.
-pub async fn inherit(host: &Arc<Host>) -> Result<Inheritance, AdoptError> {
-    let look = Arc::new(Look::take(host).await?);
-    let known = look.directories.vms.iter().chain(look.held.keys());
-    let vms: BTreeSet<VmId> = known.chain(look.running.keys()).copied().collect();
-    let room = Arc::new(Semaphore::new(AT_ONCE));
-    let mut settling = JoinSet::new();
+pub async fn adopt_all(host: &Arc<Hypervisor>) -> Result<AdoptionReport, AdoptError> {
+    let host_scan = Arc::new(HostScan::collect(host).await?);
+    let known = host_scan.directories.vms.iter().chain(host_scan.supervised.keys());
+    let vms: BTreeSet<VmId> = known.chain(host_scan.running.keys()).copied().collect();
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT));
+    let mut tasks = JoinSet::new();
     for vm in vms {
-        let (look, host, room) = (Arc::clone(&look), Arc::clone(host), Arc::clone(&room));
-        settling.spawn(async move {
+        let (host_scan, host, permits) = (Arc::clone(&host_scan), Arc::clone(host), Arc::clone(&permits));
+        tasks.spawn(async move {
             // The semaphore is never closed.
-            let _room = room.acquire().await.ok();
-            look.settle(&host, vm).await
+            let _permit = permits.acquire().await.ok();
+            host_scan.adopt_vm(&host, vm).await
         });
     }
-    let mut inheritance = Inheritance {
-        strangers: look.directories.strangers.clone(),
-        ..Inheritance::default()
+    let mut report = AdoptionReport {
+        unknown_entries: host_scan.directories.unknown_entries.clone(),
+        ..AdoptionReport::default()
     };
-    while let Some(settled) = settling.join_next().await {
+    while let Some(settled) = tasks.join_next().await {
         // If a task panics, the runtime has reported it, and its VM is missing from the result.
-        inheritance = settled.unwrap_or_default().joined_to(inheritance);
+        report = settled.unwrap_or_default().merge_into(report);
     }
-    Ok(inheritance)
+    Ok(report)
 }
 
-/// Like [`inherit`], for one VM for which this process has no [`Machine`].
-pub async fn inherit_one(host: &Arc<Host>, vm: VmId) -> Result<Inheritance, AdoptError> {
-    Ok(Look::take(host).await?.settle(host, vm).await)
+/// Like [`adopt_all`], for one VM for which this process has no [`Machine`].
+pub async fn adopt_one(host: &Arc<Hypervisor>, vm: VmId) -> Result<AdoptionReport, AdoptError> {
+    Ok(HostScan::collect(host).await?.adopt_vm(host, vm).await)
 }
 
 /// All sources of evidence, each read once.
-struct Look {
-    directories: Found,
+struct HostScan {
+    directories: RuntimeScan,
     running: BTreeMap<VmId, Vec<i32>>,
-    held: BTreeMap<VmId, Held>,
+    supervised: BTreeMap<VmId, ChildInfo>,
 }
 
-impl Look {
-    async fn take(host: &Arc<Host>) -> Result<Self, AdoptError> {
+impl HostScan {
+    async fn collect(host: &Arc<Hypervisor>) -> Result<Self, AdoptError> {
         // The order matters: a VM that the guard starts in between appears in the guard's list.
         let directories = scan(&host.vms)?;
         // The path as the kernel reports it: without symbolic links.
         let vms = host.vms.canonicalize().unwrap_or_else(|_| host.vms.clone());
-        let running = proc::qemus(Path::new("/proc"), &vms);
+        let running = proc::qemu_pids(Path::new("/proc"), &vms);
         let held = host.guard_client.list().await?.into_iter();
         Ok(Self {
             directories,
             running,
-            held: held.map(|held| (held.key.vm, held)).collect(),
+            supervised: held.map(|held| (held.key.vm, held)).collect(),
         })
     }
 
-    async fn settle(&self, host: &Arc<Host>, vm: VmId) -> Inheritance {
+    async fn adopt_vm(&self, host: &Arc<Hypervisor>, vm: VmId) -> AdoptionReport {
         let pids = self.running.get(&vm).map(Vec::as_slice).unwrap_or_default();
-        let mut inheritance = Inheritance::default();
-        if let Err(error) = settle(host, vm, self.held.get(&vm), pids, &mut inheritance).await {
-            inheritance.left_alone.insert(vm, error.to_string());
+        let mut report = AdoptionReport::default();
+        if let Err(error) = adopt_vm(host, vm, self.supervised.get(&vm), pids, &mut report).await {
+            report.skipped.insert(vm, error.to_string());
         }
-        inheritance
+        report
     }
 }
 
-impl Inheritance {
-    fn joined_to(self, mut all: Self) -> Self {
+impl AdoptionReport {
+    fn merge_into(self, mut all: Self) -> Self {
         all.machines.extend(self.machines);
-        all.ended.extend(self.ended);
+        all.exited.extend(self.exited);
         all.cleared.extend(self.cleared);
-        all.left_alone.extend(self.left_alone);
+        all.skipped.extend(self.skipped);
         all
     }
 }
 
-async fn settle(
-    host: &Arc<Host>,
+async fn adopt_vm(
+    host: &Arc<Hypervisor>,
     vm: VmId,
-    held: Option<&Held>,
+    held: Option<&ChildInfo>,
     pids: &[i32],
-    inheritance: &mut Inheritance,
+    report: &mut AdoptionReport,
 ) -> Result<(), MachineError> {
     let directory = RuntimeDirectory::open(&host.vms, vm)?;
     let other_pids = pids.iter().copied();
-    let evidence = Evidence {
-        held: held.map(|held| (held.key, held.phase.clone())),
-        directory: look_at(directory.as_ref()),
+    let evidence = AdoptionEvidence {
+        supervised: held.map(|held| (held.key, held.phase.clone())),
+        directory: inspect_directory(directory.as_ref()),
         other_pids: other_pids
             .filter(|pid| held.is_none_or(|held| held.pid != *pid))
             .collect(),
     };
-    let verdict = judge(&evidence);
+    let verdict = classify(&evidence);
     tracing::info!(%vm, ?verdict, "found");
     match (verdict, directory, held) {
-        (Verdict::Runs(_), Some(directory), Some(held)) => {
+        (AdoptionVerdict::Running(_), Some(directory), Some(held)) => {
             let Some(record) = directory.read_record()? else {
                 return Ok(());
             };
-            inheritance
+            report
                 .machines
-                .push(take_over(host, directory, record, held.clone()).await?);
+                .push(reattach(host, directory, record, held.clone()).await?);
         }
-        (Verdict::Ended(key, exit), directory, _) => {
-            let last_words = last_words(&host.vms.join(vm.to_string()));
+        (AdoptionVerdict::Exited(key, exit), directory, _) => {
+            let last_words = log_tail(&host.vms.join(vm.to_string()));
             if let Some(directory) = directory {
                 directory.remove(directory.lock()?)?;
             }
             host.guard_client.forget(key).await?;
-            inheritance.ended.push(Ended { key, exit, last_words });
+            report.exited.push(ExitedVm {
+                key,
+                exit,
+                log_tail: last_words,
+            });
         }
-        (Verdict::Stale, Some(directory), _) => {
+        (AdoptionVerdict::Stale, Some(directory), _) => {
             directory.remove(directory.lock()?)?;
-            inheritance.cleared.push(vm);
+            report.cleared.push(vm);
         }
-        (Verdict::Unknown { key, problem }, ..) => {
+        (AdoptionVerdict::Unknown { key, problem }, ..) => {
             let text = format!("attempt {} is running, but {problem}", key.attempt);
-            inheritance.left_alone.insert(vm, text);
+            report.skipped.insert(vm, text);
         }
-        (Verdict::Orphans(pids), ..) => {
+        (AdoptionVerdict::Orphans(pids), ..) => {
             let text = format!("processes {pids:?} have the ID of the VM but are not supervised by a guard");
-            inheritance.left_alone.insert(vm, text);
+            report.skipped.insert(vm, text);
         }
-        (Verdict::Locked, ..) => {
-            inheritance
-                .left_alone
+        (AdoptionVerdict::Locked, ..) => {
+            report
+                .skipped
                 .insert(vm, "its directory is locked by another process".to_owned());
         }
-        (Verdict::Nothing | Verdict::Runs(_) | Verdict::Stale, ..) => {}
+        (AdoptionVerdict::Nothing | AdoptionVerdict::Running(_) | AdoptionVerdict::Stale, ..) => {}
     }
     Ok(())
 }
 
-fn look_at(directory: Option<&RuntimeDirectory>) -> DirectoryEvidence {
+fn inspect_directory(directory: Option<&RuntimeDirectory>) -> DirectoryEvidence {
     let Some(directory) = directory else {
         return DirectoryEvidence::Absent;
     };
     let record = match directory.read_record() {
         Ok(None) => RecordEvidence::None,
-        Ok(Some(record)) => RecordEvidence::Of(record.attempt),
+        Ok(Some(record)) => RecordEvidence::Attempt(record.attempt),
         Err(error) => RecordEvidence::Unusable(error.to_string()),
     };
     DirectoryEvidence::Present {

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use plasmavmc_types::VmId;
 
-use crate::argv::vm_id_of;
+use crate::argv::parse_vm_id;
 
 /// QEMU's command lines are never longer than this.
 const MAX_COMMAND_LINE_BYTES: u64 = 1 << 20;
 
 /// The processes of each VM below `vms`, whichever process started them.
-pub fn qemus(proc: &Path, vms: &Path) -> BTreeMap<VmId, Vec<i32>> {
+pub fn qemu_pids(proc: &Path, vms: &Path) -> BTreeMap<VmId, Vec<i32>> {
     let mut found = BTreeMap::<VmId, Vec<i32>>::new();
     let Ok(entries) = std::fs::read_dir(proc) else {
         return found;
@@ -28,7 +28,7 @@ pub fn qemus(proc: &Path, vms: &Path) -> BTreeMap<VmId, Vec<i32>> {
         if elsewhere {
             continue;
         }
-        if let Some(vm) = read_command_line(&entry.path().join("cmdline")).and_then(|line| vm_id_of(&line)) {
+        if let Some(vm) = read_command_line(&entry.path().join("cmdline")).and_then(|line| parse_vm_id(&line)) {
             found.entry(vm).or_default().push(pid);
         }
     }
@@ -71,7 +71,7 @@ mod tests {
         process("104", "/other/vms/a", &ours);
         process("self", "/run/vms/a", &ours);
         std::fs::create_dir(proc.path().join("103")).unwrap();
-        let found = qemus(proc.path(), Path::new("/run/vms"));
+        let found = qemu_pids(proc.path(), Path::new("/run/vms"));
         assert_eq!(found, BTreeMap::from([(id.parse().unwrap(), vec![100])]));
     }
 }

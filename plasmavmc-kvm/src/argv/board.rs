@@ -3,24 +3,24 @@
 use plasmavmc_types::{CpuModel, DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
 
 use super::disk::SCSI_ID;
-use super::option::{Arguments, Object, path_text};
-use super::slots::Place;
-use super::{Accelerator, HostFacts, Placed};
+use super::option::{ArgvBuilder, QemuObject, path_text};
+use super::slots::PciAddress;
+use super::{Accelerator, QemuCapabilities, VmResources};
 use crate::file;
-use crate::refused::{Reason, Refused};
+use crate::refused::{PreflightError, PreflightReason};
 use crate::version::QemuVersion;
 
 /// Forbids QEMU everything that it does not need, in case a guest takes control of it.
 const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 /// The prefix of the name of every QEMU that we start; the VM's id and name follow.
-const MARK: &str = "plasmavmc";
+const NAME_PREFIX: &str = "plasmavmc";
 /// The number of the seed disk's root port. Those of disks end below it.
 const SEED_CHASSIS: u8 = 49;
 pub(super) const AGENT_PORT: &str = "org.qemu.guest_agent.0";
 pub(super) const PLASMA_AGENT_PORT: &str = "org.plasmavmc.agent.0";
 
 /// Reads the VM id from the arguments of a running QEMU; `None` if we did not start it.
-pub fn vm_id_of<T: AsRef<str>>(arguments: &[T]) -> Option<VmId> {
+pub fn parse_vm_id<T: AsRef<str>>(arguments: &[T]) -> Option<VmId> {
     let value_of = |option: &str| {
         let mut pairs = arguments.windows(2);
         let pair = pairs.find(|pair| pair[0].as_ref() == option)?;
@@ -28,7 +28,7 @@ pub fn vm_id_of<T: AsRef<str>>(arguments: &[T]) -> Option<VmId> {
     };
     let name = value_of("-name")?.strip_prefix("guest=")?;
     let id: VmId = name
-        .strip_prefix(MARK)?
+        .strip_prefix(NAME_PREFIX)?
         .strip_prefix('/')?
         .split('/')
         .next()?
@@ -38,16 +38,16 @@ pub fn vm_id_of<T: AsRef<str>>(arguments: &[T]) -> Option<VmId> {
 }
 
 /// The CPU model that a VM gets on a host with this accelerator.
-pub fn cpu_model<'a>(spec: &'a VmSpec, usual: Option<&'a CpuModel>, accelerator: Accelerator) -> &'a str {
-    match (spec.cpu.model.as_ref().or(usual), accelerator) {
+pub fn cpu_model<'a>(spec: &'a VmSpec, default: Option<&'a CpuModel>, accelerator: Accelerator) -> &'a str {
+    match (spec.cpu.model.as_ref().or(default), accelerator) {
         (Some(model), _) => model.as_str(),
         (None, Accelerator::Kvm) => "host",
         (None, Accelerator::Tcg) => "max",
     }
 }
 
-pub(super) fn write_identity(spec: &VmSpec, id: VmId, arguments: &mut Arguments) {
-    let name = format!("{MARK}/{id}/{}", spec.name);
+pub(super) fn write_identity(spec: &VmSpec, id: VmId, arguments: &mut ArgvBuilder) {
+    let name = format!("{NAME_PREFIX}/{id}/{}", spec.name);
     arguments.keyed("-name", &[("guest", &name), ("debug-threads", "on")]);
     arguments.plain("-uuid", id.to_string());
     for flag in ["-no-user-config", "-nodefaults"] {
@@ -65,11 +65,11 @@ pub(super) fn write_identity(spec: &VmSpec, id: VmId, arguments: &mut Arguments)
 
 pub(super) fn write_machine(
     spec: &VmSpec,
-    host: &HostFacts,
-    placed: &Placed,
-    arguments: &mut Arguments,
-) -> Result<(), Refused> {
-    let incoming = placed.incoming.as_ref();
+    host: &QemuCapabilities,
+    resources: &VmResources,
+    arguments: &mut ArgvBuilder,
+) -> Result<(), PreflightError> {
+    let incoming = resources.incoming.as_ref();
     let mut machine = vec![
         ("type", incoming.map_or(spec.machine.as_str(), |it| &it.machine)),
         ("usb", "off"),
@@ -79,7 +79,7 @@ pub(super) fn write_machine(
     match spec.firmware {
         Firmware::Bios => {}
         Firmware::Uefi { secure_boot } => {
-            write_flash(secure_boot, host, placed, arguments)?;
+            write_flash(secure_boot, host, resources, arguments)?;
             machine.extend([("pflash0", "uefi-code"), ("pflash1", "uefi-vars")]);
             if secure_boot {
                 machine.push(("smm", "on"));
@@ -129,12 +129,17 @@ fn memory_size(spec: &VmSpec, accelerator: Accelerator) -> String {
     }
 }
 
-fn write_flash(secure_boot: bool, host: &HostFacts, placed: &Placed, arguments: &mut Arguments) -> Result<(), Refused> {
-    let missing = || Refused::new("firmware", Reason::NoFirmware { secure_boot });
+fn write_flash(
+    secure_boot: bool,
+    host: &QemuCapabilities,
+    resources: &VmResources,
+    arguments: &mut ArgvBuilder,
+) -> Result<(), PreflightError> {
+    let missing = || PreflightError::new("firmware", PreflightReason::NoFirmware { secure_boot });
     let firmware = host.uefi.for_boot(secure_boot).ok_or_else(missing)?;
-    let vars = placed.uefi_vars.as_deref().ok_or_else(missing)?;
+    let vars = resources.uefi_vars.as_deref().ok_or_else(missing)?;
     let flash = |name: &str, path: &str, read_only: bool| {
-        Object::new("driver", "file")
+        QemuObject::new("driver", "file")
             .with("node-name", name)
             .with("filename", path)
             .with("locking", "on")
@@ -152,7 +157,7 @@ fn write_flash(secure_boot: bool, host: &HostFacts, placed: &Placed, arguments: 
     Ok(())
 }
 
-fn write_kernel(boot: &DirectBoot, arguments: &mut Arguments) -> Result<(), Refused> {
+fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), PreflightError> {
     let field = "direct_boot.kernel";
     arguments.plain("-kernel", path_text(field, &boot.kernel)?);
     if let Some(initrd) = &boot.initrd {
@@ -162,7 +167,10 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut Arguments) -> Result<(), Refu
             // For a multiboot kernel, QEMU parses it as a list of files.
             let text = text.to_owned();
             let problem = "contains a comma (not allowed in an initrd path)";
-            return Err(Refused::new(field, Reason::UnsafeText { text, problem }));
+            return Err(PreflightError::new(
+                field,
+                PreflightReason::UnsafeText { text, problem },
+            ));
         }
         arguments.plain("-initrd", text);
     }
@@ -176,12 +184,12 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut Arguments) -> Result<(), Refu
 ///
 /// All paths are relative to the runtime directory that QEMU runs in, because an absolute path may exceed the 107 bytes
 /// of a socket address. QEMU is the client of the channels, and reconnects within a second after our server was gone.
-pub(super) fn write_channels(spec: &VmSpec, host: &HostFacts, arguments: &mut Arguments) {
+pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: &mut ArgvBuilder) {
     let server = [("path", file::QMP_SOCKET), ("server", "on"), ("wait", "off")];
     arguments.plain("-chardev", chardev("qmp", &server));
     arguments.keyed("-mon", &[("chardev", "qmp"), ("mode", "control")]);
 
-    let reconnect = reconnect_of(host.qemu);
+    let reconnect = reconnect_option(host.qemu);
     let log = [
         ("path", file::CONSOLE_SOCKET),
         reconnect,
@@ -192,17 +200,17 @@ pub(super) fn write_channels(spec: &VmSpec, host: &HostFacts, arguments: &mut Ar
     arguments.plain("-serial", "chardev:console");
 
     let family = spec.machine.family();
-    let bus = Object::new("driver", "virtio-serial-pci")
+    let bus = QemuObject::new("driver", "virtio-serial-pci")
         .with("id", "channels")
         .with("max_ports", 4);
-    arguments.json("-device", &Place::fixed(family, "0x03").of(bus));
+    arguments.json("-device", &PciAddress::fixed(family, "0x03").apply(bus));
     let ports = [
         ("qga", file::AGENT_SOCKET, AGENT_PORT),
         ("agent", file::PLASMA_AGENT_SOCKET, PLASMA_AGENT_PORT),
     ];
     for (number, (id, path, name)) in (1..).zip(ports) {
         arguments.plain("-chardev", chardev(id, &[("path", path), reconnect]));
-        let port = Object::new("driver", "virtserialport")
+        let port = QemuObject::new("driver", "virtserialport")
             .with("id", format!("{id}-port"))
             .with("bus", "channels.0")
             .with("nr", number)
@@ -214,8 +222,8 @@ pub(super) fn write_channels(spec: &VmSpec, host: &HostFacts, arguments: &mut Ar
 
 /// A monitor of its own for the changes of replicas, because they need commands that QEMU executes even while it waits
 /// for a replica that is silent.
-pub(super) fn write_copies_monitor(arguments: &mut Arguments) {
-    let server = [("path", file::COPIES_SOCKET), ("server", "on"), ("wait", "off")];
+pub(super) fn write_replication_monitor(arguments: &mut ArgvBuilder) {
+    let server = [("path", file::REPLICATION_SOCKET), ("server", "on"), ("wait", "off")];
     arguments.plain("-chardev", chardev("copies", &server));
     arguments.keyed("-mon", &[("chardev", "copies"), ("mode", "control")]);
 }
@@ -227,7 +235,7 @@ fn chardev(id: &str, pairs: &[(&str, &str)]) -> String {
 }
 
 /// QEMU 9.2 introduced the option in milliseconds, and warns about the one in seconds.
-fn reconnect_of(qemu: QemuVersion) -> (&'static str, &'static str) {
+fn reconnect_option(qemu: QemuVersion) -> (&'static str, &'static str) {
     if qemu >= QemuVersion::new(9, 2, 0) {
         ("reconnect-ms", "1000")
     } else {
@@ -235,96 +243,99 @@ fn reconnect_of(qemu: QemuVersion) -> (&'static str, &'static str) {
     }
 }
 
-pub(super) fn write_single_devices(spec: &VmSpec, arguments: &mut Arguments) {
+pub(super) fn write_single_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     let family = spec.machine.family();
-    let mut device = |addr: &str, device: Object| {
-        arguments.json("-device", &Place::fixed(family, addr).of(device));
+    let mut device = |addr: &str, device: QemuObject| {
+        arguments.json("-device", &PciAddress::fixed(family, addr).apply(device));
     };
     if spec.display == Display::Vnc {
-        device("0x02", Object::new("driver", "VGA").with("id", "screen"));
+        device("0x02", QemuObject::new("driver", "VGA").with("id", "screen"));
     }
     if spec.rng {
         device(
             "0x04",
-            Object::new("driver", "virtio-rng-pci")
+            QemuObject::new("driver", "virtio-rng-pci")
                 .with("id", "rng")
                 .with("rng", "entropy"),
         );
     }
     if spec.balloon {
-        let balloon = Object::new("driver", "virtio-balloon-pci").with("id", "balloon");
+        let balloon = QemuObject::new("driver", "virtio-balloon-pci").with("id", "balloon");
         device("0x05", balloon.with("deflate-on-oom", true));
     }
     if spec.watchdog == GuestWatchdog::I6300esb {
-        device("0x07", Object::new("driver", "i6300esb").with("id", "watchdog"));
+        device("0x07", QemuObject::new("driver", "i6300esb").with("id", "watchdog"));
     }
     if spec.pvpanic {
-        arguments.json("-device", &Object::new("driver", "pvpanic").with("id", "panic"));
+        arguments.json("-device", &QemuObject::new("driver", "pvpanic").with("id", "panic"));
     }
     if spec.display == Display::Vnc {
         arguments.plain("-vnc", format!("unix:{}", file::VNC_SOCKET));
     }
 }
 
-pub(super) fn write_tpm(descriptor: i32, arguments: &mut Arguments) {
+pub(super) fn write_tpm(descriptor: i32, arguments: &mut ArgvBuilder) {
     arguments.plain("-chardev", chardev("tpm-socket", &[("fd", &descriptor.to_string())]));
     let backend = [("type", "emulator"), ("id", "tpm-state"), ("chardev", "tpm-socket")];
     arguments.keyed("-tpmdev", &backend);
-    let device = Object::new("driver", "tpm-crb").with("id", "tpm");
+    let device = QemuObject::new("driver", "tpm-crb").with("id", "tpm");
     arguments.json("-device", &device.with("tpmdev", "tpm-state"));
 }
 
 /// Has to come before the device that uses it.
-pub(super) fn write_entropy(spec: &VmSpec, arguments: &mut Arguments) {
+pub(super) fn write_entropy(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     if spec.rng {
-        arguments.json("-object", &Object::new("qom-type", "rng-builtin").with("id", "entropy"));
+        arguments.json(
+            "-object",
+            &QemuObject::new("qom-type", "rng-builtin").with("id", "entropy"),
+        );
     }
 }
 
 /// The disk from which cloud-init sets up the guest. It has the last address of all disks, so that the guest's own
 /// disks keep the names that they have without it.
-pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut Arguments) {
+pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilder) {
     arguments.keyed("-smbios", &[("type", "1"), ("serial", serial)]);
-    let file = Object::new("driver", "file")
+    let file = QemuObject::new("driver", "file")
         .with("node-name", "seed-file")
         .with("filename", file::SEED)
         .with("read-only", true);
-    let node = Object::new("driver", "raw")
+    let node = QemuObject::new("driver", "raw")
         .with("node-name", "seed")
         .with("file", "seed-file")
         .with("read-only", true);
     arguments.json("-blockdev", &file);
     arguments.json("-blockdev", &node);
-    let device = Object::new("driver", "virtio-blk-pci")
+    let device = QemuObject::new("driver", "virtio-blk-pci")
         .with("id", "seed")
         .with("drive", "seed");
     let family = spec.machine.family();
-    let place = match family {
+    let address = match family {
         MachineFamily::Q35 => {
-            let port = Object::new("driver", "pcie-root-port")
+            let port = QemuObject::new("driver", "pcie-root-port")
                 .with("id", "seed-port")
                 .with("chassis", SEED_CHASSIS)
                 .with("port", SEED_CHASSIS)
                 .with("io-reserve", 0);
-            arguments.json("-device", &Place::fixed(family, "0x18").of(port));
-            Place {
+            arguments.json("-device", &PciAddress::fixed(family, "0x18").apply(port));
+            PciAddress {
                 bus: "seed-port".to_owned(),
                 addr: None,
             }
         }
-        MachineFamily::Pc => Place::fixed(family, "0x1f"),
+        MachineFamily::Pc => PciAddress::fixed(family, "0x1f"),
     };
-    arguments.json("-device", &place.of(device));
+    arguments.json("-device", &address.apply(device));
 }
 
-pub(super) fn scsi_controller(family: MachineFamily) -> Object {
-    let controller = Object::new("driver", "virtio-scsi-pci").with("id", SCSI_ID);
-    Place::fixed(family, "0x06").of(controller)
+pub(super) fn scsi_controller(family: MachineFamily) -> QemuObject {
+    let controller = QemuObject::new("driver", "virtio-scsi-pci").with("id", SCSI_ID);
+    PciAddress::fixed(family, "0x06").apply(controller)
 }
 
-pub(super) fn sata_controller(family: MachineFamily, controller: usize, id: String) -> Object {
-    let device = Object::new("driver", "ich9-ahci")
+pub(super) fn sata_controller(family: MachineFamily, controller: usize, id: String) -> QemuObject {
+    let device = QemuObject::new("driver", "ich9-ahci")
         .with("id", id)
         .with("multifunction", true);
-    Place::fixed(family, &format!("0x08.{controller:#x}")).of(device)
+    PciAddress::fixed(family, &format!("0x08.{controller:#x}")).apply(device)
 }

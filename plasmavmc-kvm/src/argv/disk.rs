@@ -8,10 +8,10 @@ use plasmavmc_types::{Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, Dis
 use serde_json::{Value, json};
 
 use super::names::{backing_nodes, disk_device_id, disk_node, file_node, layer_node, top_node};
-use super::option::{Object, path_text};
-use super::slots::Place;
-use super::{Layer, Medium, Placed};
-use crate::refused::{FormatName, Reason, Refused};
+use super::option::{QemuObject, path_text};
+use super::slots::PciAddress;
+use super::{ImageMedium, VmResources, VolumeLayer};
+use crate::refused::{FormatName, PreflightError, PreflightReason};
 
 /// The number of drives that one SATA controller supports.
 const PORTS_PER_SATA: usize = 6;
@@ -20,15 +20,15 @@ const L2_ENTRY_BYTES: u64 = 4096;
 pub(super) const SCSI_ID: &str = "scsi";
 
 /// How an image is opened.
-struct Access {
+struct ImageAccess {
     read_only: bool,
     cache: DiskCache,
     aio: DiskAio,
     discard: DiskDiscard,
 }
 
-impl Access {
-    fn of(disk: &Disk) -> Self {
+impl ImageAccess {
+    fn for_disk(disk: &Disk) -> Self {
         Self {
             read_only: disk.read_only,
             cache: disk.cache,
@@ -37,15 +37,15 @@ impl Access {
         }
     }
 
-    fn of_backing(disk: &Disk) -> Self {
+    fn for_backing(disk: &Disk) -> Self {
         Self {
             read_only: true,
             discard: DiskDiscard::Ignore,
-            ..Self::of(disk)
+            ..Self::for_disk(disk)
         }
     }
 
-    fn of_cdrom() -> Self {
+    fn for_cdrom() -> Self {
         Self {
             read_only: true,
             cache: DiskCache::Writeback,
@@ -54,17 +54,17 @@ impl Access {
         }
     }
 
-    fn apply(&self, node: Object) -> Object {
+    fn apply(&self, node: QemuObject) -> QemuObject {
         let cache = json!({ "direct": self.cache.is_direct(), "no-flush": self.cache == DiskCache::Unsafe });
         node.with("read-only", self.read_only)
             .with("cache", cache)
-            .with("discard", discard_word(self.discard))
+            .with("discard", discard_option(self.discard))
     }
 
-    fn file_node(&self, name: &str, path: &str, medium: Medium) -> Object {
+    fn file_node(&self, name: &str, path: &str, medium: ImageMedium) -> QemuObject {
         let driver = match medium {
-            Medium::File => "file",
-            Medium::BlockDevice => "host_device",
+            ImageMedium::File => "file",
+            ImageMedium::BlockDevice => "host_device",
         };
         let aio = match self.aio {
             DiskAio::Threads => "threads",
@@ -72,7 +72,7 @@ impl Access {
             DiskAio::IoUring => "io_uring",
         };
         // Without `locking`, QEMU silently runs without locks where the file system does not support them.
-        let node = Object::new("driver", driver)
+        let node = QemuObject::new("driver", driver)
             .with("node-name", name)
             .with("filename", path)
             .with("locking", "on")
@@ -80,8 +80,8 @@ impl Access {
         self.apply(node)
     }
 
-    fn format_node(&self, name: &str, format: DiskFormat, file: &str, backing: Option<&str>) -> Object {
-        let node = Object::new("driver", &FormatName(format).to_string())
+    fn format_node(&self, name: &str, format: DiskFormat, file: &str, backing: Option<&str>) -> QemuObject {
+        let node = QemuObject::new("driver", &FormatName(format).to_string())
             .with("node-name", name)
             .with("file", file);
         let node = match format {
@@ -92,7 +92,7 @@ impl Access {
     }
 }
 
-fn discard_word(discard: DiskDiscard) -> &'static str {
+fn discard_option(discard: DiskDiscard) -> &'static str {
     match discard {
         DiskDiscard::Unmap => "unmap",
         DiskDiscard::Ignore => "ignore",
@@ -100,50 +100,50 @@ fn discard_word(discard: DiskDiscard) -> &'static str {
 }
 
 /// Whether replicas of this disk can join, if the VM was started for that: nobody writes the others.
-pub fn can_have_copies(disk: &Disk) -> bool {
+pub fn is_replicable(disk: &Disk) -> bool {
     !disk.read_only
 }
 
 /// The block node that the guest's device uses.
-pub fn drive_node(disk: &Disk, placed: &Placed) -> String {
-    match placed.copies && can_have_copies(disk) {
+pub fn drive_node(disk: &Disk, resources: &VmResources) -> String {
+    match resources.copies && is_replicable(disk) {
         true => top_node(&disk.name),
         false => disk_node(&disk.name),
     }
 }
 
 /// The node above a disk that can have replicas. `below` is the disk itself, or the set of the disk and its replicas.
-fn above(disk: &Disk, below: &str) -> Object {
-    Object::new("driver", "raw")
+fn top_node_object(disk: &Disk, below: &str) -> QemuObject {
+    QemuObject::new("driver", "raw")
         .with("node-name", top_node(&disk.name))
         .with("file", below)
-        .with("discard", discard_word(disk.discard))
+        .with("discard", discard_option(disk.discard))
 }
 
 /// The same for `blockdev-reopen`.
 pub(crate) fn top_options(disk: &Disk, below: &str) -> Value {
-    above(disk, below).into_value()
+    top_node_object(disk, below).into_value()
 }
 
 /// The block nodes of a disk, each after its backing nodes.
-pub(super) fn disk_nodes(disk: &Disk, field: &str, placed: &Placed) -> Result<Vec<Object>, Refused> {
+pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> Result<Vec<QemuObject>, PreflightError> {
     let mut nodes = Vec::new();
     let mut below: Option<String> = None;
-    let access = Access::of_backing(disk);
+    let access = ImageAccess::for_backing(disk);
     for (index, image) in disk.backing.iter().enumerate().rev() {
         let field = format!("{field}.backing[{index}].location");
         let (format_name, file_name) = backing_nodes(&disk.name, index + 1);
-        let (path, medium) = placed.resolve(&field, &image.location)?;
+        let (path, medium) = resources.resolve(&field, &image.location)?;
         nodes.push(access.file_node(&file_name, path_text(&field, path)?, medium));
         nodes.push(access.format_node(&format_name, image.format, &file_name, below.as_deref()));
         below = Some(format_name);
     }
     let field = format!("{field}.location");
-    let access = Access::of(disk);
-    let (path, medium) = placed.resolve(&field, &disk.location)?;
-    let layers = placed.layers(&disk.location);
+    let access = ImageAccess::for_disk(disk);
+    let (path, medium) = resources.resolve(&field, &disk.location)?;
+    let layers = resources.layers(&disk.location);
     for (index, layer) in layers.iter().enumerate().rev() {
-        nodes.extend(nodes_of_layer(disk, layer, index > 0, below.as_deref())?);
+        nodes.extend(layer_objects(disk, layer, index > 0, below.as_deref())?);
         below = Some(layer_node(&disk.name, layer.inode));
     }
     match below.as_deref().filter(|_| !layers.is_empty()) {
@@ -160,18 +160,26 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, placed: &Placed) -> Result<Ve
 
 /// The file of a sealed layer is open for writing, too. Otherwise QEMU would open it again for a merge, by a name that
 /// may belong to another file by then.
-fn nodes_of_layer(disk: &Disk, layer: &Layer, is_sealed: bool, below: Option<&str>) -> Result<[Object; 2], Refused> {
+fn layer_objects(
+    disk: &Disk,
+    layer: &VolumeLayer,
+    is_sealed: bool,
+    below: Option<&str>,
+) -> Result<[QemuObject; 2], PreflightError> {
     let name = layer_node(&disk.name, layer.inode);
     let (file, path) = (format!("{name}-file"), path_text("layer", &layer.path)?);
-    let format = Access {
+    let format = ImageAccess {
         read_only: is_sealed || disk.read_only,
-        ..Access::of(disk)
+        ..ImageAccess::for_disk(disk)
     };
     let qcow2 = format
         .format_node(&name, DiskFormat::Qcow2, &file, below)
         .with("l2-cache-entry-size", L2_ENTRY_BYTES)
         .with_some("l2-cache-size", l2_cache_bytes(disk.size_mb));
-    Ok([Access::of(disk).file_node(&file, path, Medium::File), qcow2])
+    Ok([
+        ImageAccess::for_disk(disk).file_node(&file, path, ImageMedium::File),
+        qcow2,
+    ])
 }
 
 /// The cache that covers all tables of a layer, if QEMU's default does not. QEMU uses only what the guest's accesses need.
@@ -184,14 +192,18 @@ fn l2_cache_bytes(size_mb: u64) -> Option<u64> {
 }
 
 /// The nodes of a new layer, which gets its place on top of the others afterwards.
-pub(crate) fn layer_nodes(disk: &Disk, layer: &Layer) -> Result<[Value; 2], Refused> {
-    Ok(nodes_of_layer(disk, layer, false, None)?.map(Object::into_value))
+pub(crate) fn layer_nodes(disk: &Disk, layer: &VolumeLayer) -> Result<[Value; 2], PreflightError> {
+    Ok(layer_objects(disk, layer, false, None)?.map(QemuObject::into_value))
 }
 
 /// The options for `blockdev-reopen` of a sealed layer that is about to take the data of another one. Without them,
 /// QEMU would fill all space that the guest has discarded with zeros.
-pub(crate) fn merged_into(disk: &Disk, layer: &Layer, below: Option<&str>) -> Result<Value, Refused> {
-    let [_, format] = nodes_of_layer(disk, layer, true, below)?;
+pub(crate) fn merge_target_options(
+    disk: &Disk,
+    layer: &VolumeLayer,
+    below: Option<&str>,
+) -> Result<Value, PreflightError> {
+    let [_, format] = layer_objects(disk, layer, true, below)?;
     let zeroes = match disk.discard {
         DiskDiscard::Unmap => "unmap",
         DiskDiscard::Ignore => "on",
@@ -200,25 +212,36 @@ pub(crate) fn merged_into(disk: &Disk, layer: &Layer, below: Option<&str>) -> Re
 }
 
 /// The same, and the node above them if the disk can have replicas.
-pub(super) fn drive_nodes(disk: &Disk, field: &str, placed: &Placed) -> Result<Vec<Object>, Refused> {
-    let mut nodes = disk_nodes(disk, field, placed)?;
-    if placed.copies && can_have_copies(disk) {
+pub(super) fn drive_nodes(
+    disk: &Disk,
+    field: &str,
+    resources: &VmResources,
+) -> Result<Vec<QemuObject>, PreflightError> {
+    let mut nodes = disk_nodes(disk, field, resources)?;
+    if resources.copies && is_replicable(disk) {
         // Under a SCSI controller with a thread of its own, QEMU 7.2 aborts when a replica joins.
         if disk.bus != DiskBus::VirtioBlk {
-            return Err(Refused::new(format!("{field}.bus"), Reason::NoCopies));
+            return Err(PreflightError::new(
+                format!("{field}.bus"),
+                PreflightReason::BusNotReplicable,
+            ));
         }
-        nodes.push(above(disk, &disk_node(&disk.name)));
+        nodes.push(top_node_object(disk, &disk_node(&disk.name)));
     }
     Ok(nodes)
 }
 
-pub(super) fn cdrom_nodes(cdrom: &Cdrom, field: &str, placed: &Placed) -> Result<Vec<Object>, Refused> {
+pub(super) fn cdrom_nodes(
+    cdrom: &Cdrom,
+    field: &str,
+    resources: &VmResources,
+) -> Result<Vec<QemuObject>, PreflightError> {
     let Some(image) = &cdrom.image else {
         return Ok(Vec::new());
     };
     let field = format!("{field}.image");
-    let access = Access::of_cdrom();
-    let (path, medium) = placed.resolve(&field, image)?;
+    let access = ImageAccess::for_cdrom();
+    let (path, medium) = resources.resolve(&field, image)?;
     let file_name = file_node(&cdrom.name);
     let file = access.file_node(&file_name, path_text(&field, path)?, medium);
     let format = access.format_node(&disk_node(&cdrom.name), DiskFormat::Raw, &file_name, None);
@@ -226,14 +249,14 @@ pub(super) fn cdrom_nodes(cdrom: &Cdrom, field: &str, placed: &Placed) -> Result
 }
 
 /// Where a disk is attached: its own PCI address, a number on the SCSI bus, or a number among the SATA drives.
-pub(super) enum Attachment {
-    Pci(Place),
+pub(super) enum DiskAttachment {
+    Pci(PciAddress),
     /// Without a number QEMU uses the first free one.
     Scsi(Option<usize>),
     Sata(usize),
 }
 
-impl Attachment {
+impl DiskAttachment {
     pub fn sata_controller(number: usize) -> usize {
         number / PORTS_PER_SATA
     }
@@ -242,11 +265,11 @@ impl Attachment {
         format!("sata{controller}")
     }
 
-    fn of(self, device: Object) -> Object {
+    fn apply(self, device: QemuObject) -> QemuObject {
         match self {
-            Attachment::Pci(place) => place.of(device),
-            Attachment::Scsi(number) => device.with("bus", format!("{SCSI_ID}.0")).with_some("scsi-id", number),
-            Attachment::Sata(number) => {
+            DiskAttachment::Pci(address) => address.apply(device),
+            DiskAttachment::Scsi(number) => device.with("bus", format!("{SCSI_ID}.0")).with_some("scsi-id", number),
+            DiskAttachment::Sata(number) => {
                 let controller = Self::sata_controller_id(Self::sata_controller(number));
                 device.with("bus", format!("{controller}.{}", number % PORTS_PER_SATA))
             }
@@ -255,37 +278,42 @@ impl Attachment {
 }
 
 /// The device that the guest sees.
-pub(super) fn disk_device(disk: &Disk, placed: &Placed, attachment: Attachment, boot_index: Option<usize>) -> Object {
+pub(super) fn disk_device(
+    disk: &Disk,
+    resources: &VmResources,
+    attachment: DiskAttachment,
+    boot_index: Option<usize>,
+) -> QemuObject {
     let driver = match disk.bus {
         DiskBus::VirtioBlk => "virtio-blk-pci",
         DiskBus::VirtioScsi => "scsi-hd",
         DiskBus::Sata => "ide-hd",
     };
     let is_write_back = !matches!(disk.cache, DiskCache::Writethrough | DiskCache::Directsync);
-    let device = Object::new("driver", driver)
+    let device = QemuObject::new("driver", driver)
         .with("id", disk_device_id(&disk.name))
-        .with("drive", drive_node(disk, placed))
+        .with("drive", drive_node(disk, resources))
         .with("write-cache", if is_write_back { "on" } else { "off" })
         // A write error pauses the guest, which can continue once there is space again, or without the replica that
         // failed. An unreadable sector would
         // pause it forever, so read errors are reported to the guest.
         .with("werror", "stop")
         .with("rerror", "report")
-        .with_some("serial", serial_of(disk))
+        .with_some("serial", disk_serial(disk))
         .with_some("bootindex", boot_index);
-    attachment.of(device)
+    attachment.apply(device)
 }
 
-pub(super) fn cdrom_device(cdrom: &Cdrom, number: usize, boot_index: Option<usize>) -> Object {
+pub(super) fn cdrom_device(cdrom: &Cdrom, number: usize, boot_index: Option<usize>) -> QemuObject {
     let drive = cdrom.image.as_ref().map(|_| disk_node(&cdrom.name));
-    let device = Object::new("driver", "ide-cd")
+    let device = QemuObject::new("driver", "ide-cd")
         .with("id", disk_device_id(&cdrom.name))
         .with_some("drive", drive)
         .with_some("bootindex", boot_index);
-    Attachment::Sata(number).of(device)
+    DiskAttachment::Sata(number).apply(device)
 }
 
-fn serial_of(disk: &Disk) -> Option<String> {
+fn disk_serial(disk: &Disk) -> Option<String> {
     let named = |name: &ShortName| DiskSerial::new(name.as_str()).ok();
     let serial = disk.serial.clone().or_else(|| named(&disk.name));
     serial.map(|serial| serial.to_string())

@@ -3,11 +3,11 @@
 use plasmavmc_types::{Cdrom, Disk, DiskBus, MachineType, Nic, NicModel, NicNetwork};
 use serde_json::Value;
 
-use super::Placed;
-use super::disk::{Attachment, cdrom_nodes, disk_device, disk_nodes, drive_nodes};
+use super::VmResources;
+use super::disk::{DiskAttachment, cdrom_nodes, disk_device, disk_nodes, drive_nodes};
 use super::nic::{netdev, nic_device};
-use super::slots::{PciSlots, PluggedKind};
-use crate::refused::{Reason, Refused};
+use super::slots::{HotplugKind, PciSlots};
+use crate::refused::{PreflightError, PreflightReason};
 
 /// The arguments of the QMP commands that add a disk, in the order of execution.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,33 +34,33 @@ pub fn plug_disk(
     slots: &mut PciSlots,
     has_scsi: bool,
     disk: &Disk,
-    placed: &Placed,
-) -> Result<DiskPlug, Refused> {
+    resources: &VmResources,
+) -> Result<DiskPlug, PreflightError> {
     let field = format!("disks[{}]", disk.name);
-    let refuse = |problem| Refused::new(format!("{field}.bus"), Reason::NotHotPluggable { problem });
-    let nodes = drive_nodes(disk, &field, placed)?;
+    let refuse = |problem| PreflightError::new(format!("{field}.bus"), PreflightReason::NotHotPluggable { problem });
+    let nodes = drive_nodes(disk, &field, resources)?;
     let attachment = match disk.bus {
-        DiskBus::VirtioBlk => Attachment::Pci(slots.take(machine, PluggedKind::Disk, &disk.name, &field)?),
-        DiskBus::VirtioScsi if has_scsi => Attachment::Scsi(None),
+        DiskBus::VirtioBlk => DiskAttachment::Pci(slots.allocate(machine, HotplugKind::Disk, &disk.name, &field)?),
+        DiskBus::VirtioScsi if has_scsi => DiskAttachment::Scsi(None),
         DiskBus::VirtioScsi => return Err(refuse("the VM started without a SCSI controller; use virtio_blk")),
         DiskBus::Sata => return Err(refuse("SATA disks are only detected at boot; use virtio_blk")),
     };
     Ok(DiskPlug {
-        nodes: nodes.into_iter().map(super::option::Object::into_value).collect(),
-        device: disk_device(disk, placed, attachment, None).into_value(),
+        nodes: nodes.into_iter().map(super::option::QemuObject::into_value).collect(),
+        device: disk_device(disk, resources, attachment, None).into_value(),
     })
 }
 
 /// The block nodes of a disk for another program of QEMU's; the last one, [`super::disk_node`], has its content.
-pub(crate) fn image_nodes(disk: &Disk, placed: &Placed) -> Result<Vec<Value>, Refused> {
-    let nodes = disk_nodes(disk, &format!("disks[{}]", disk.name), placed)?;
-    Ok(nodes.into_iter().map(super::option::Object::into_value).collect())
+pub(crate) fn image_nodes(disk: &Disk, resources: &VmResources) -> Result<Vec<Value>, PreflightError> {
+    let nodes = disk_nodes(disk, &format!("disks[{}]", disk.name), resources)?;
+    Ok(nodes.into_iter().map(super::option::QemuObject::into_value).collect())
 }
 
 /// The arguments of one `blockdev-add` for each node of the disc in a CD-ROM drive; none for an empty drive.
-pub fn disc_nodes(cdrom: &Cdrom, placed: &Placed) -> Result<Vec<Value>, Refused> {
-    let nodes = cdrom_nodes(cdrom, &format!("cdroms[{}]", cdrom.name), placed)?;
-    Ok(nodes.into_iter().map(super::option::Object::into_value).collect())
+pub fn medium_nodes(cdrom: &Cdrom, resources: &VmResources) -> Result<Vec<Value>, PreflightError> {
+    let nodes = cdrom_nodes(cdrom, &format!("cdroms[{}]", cdrom.name), resources)?;
+    Ok(nodes.into_iter().map(super::option::QemuObject::into_value).collect())
 }
 
 /// Plugs a network card into a VM whose occupied PCI addresses are in `slots`. `tap_names` are the names under which
@@ -70,26 +70,26 @@ pub fn plug_nic(
     slots: &mut PciSlots,
     nic: &Nic,
     tap_names: &[String],
-) -> Result<NicPlug, Refused> {
+) -> Result<NicPlug, PreflightError> {
     let field = format!("nics[{}]", nic.name);
     if nic.model != NicModel::Virtio {
         let problem = "only virtio cards support hotplug; other models need I/O space that is assigned at \
              boot";
-        return Err(Refused::new(
+        return Err(PreflightError::new(
             format!("{field}.model"),
-            Reason::NotHotPluggable { problem },
+            PreflightReason::NotHotPluggable { problem },
         ));
     }
     let netdev = netdev(nic, &field, tap_names)?;
-    let place = slots.take(machine, PluggedKind::Nic, &nic.name, &field)?;
+    let address = slots.allocate(machine, HotplugKind::Nic, &nic.name, &field)?;
     Ok(NicPlug {
         netdev: netdev.into_value(),
-        device: nic_device(nic, place, None).into_value(),
+        device: nic_device(nic, address, None).into_value(),
     })
 }
 
 /// How many tap descriptors a card needs.
-pub fn taps_of(nic: &Nic) -> u16 {
+pub fn tap_count(nic: &Nic) -> u16 {
     match nic.network {
         NicNetwork::User => 0,
         NicNetwork::Named(_) | NicNetwork::Bridge(_) => nic.queues,

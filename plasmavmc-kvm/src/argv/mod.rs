@@ -27,25 +27,25 @@ use std::path::{Path, PathBuf};
 use plasmavmc_types::{CpuModel, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::refused::{Reason, Refused};
+use crate::refused::{PreflightError, PreflightReason};
 use crate::version::QemuVersion;
-use disk::{Attachment, cdrom_device, cdrom_nodes, disk_device, drive_nodes};
+use disk::{DiskAttachment, cdrom_device, cdrom_nodes, disk_device, drive_nodes};
 use nic::{netdev, nic_device};
-use option::Arguments;
+use option::ArgvBuilder;
 
 pub use crate::accel::Accelerator;
-pub use board::{cpu_model, vm_id_of};
-pub use disk::{can_have_copies, drive_node};
-pub(crate) use disk::{layer_nodes, merged_into, top_options};
+pub use board::{cpu_model, parse_vm_id};
+pub use disk::{drive_node, is_replicable};
+pub(crate) use disk::{layer_nodes, merge_target_options, top_options};
 pub(crate) use hotplug::image_nodes;
-pub use hotplug::{DiskPlug, NicPlug, disc_nodes, plug_disk, plug_nic, taps_of};
-pub(crate) use names::{digest, key, layer_node, layer_prefix};
-pub use names::{disk_device_id, disk_node, disk_nodes_of, file_node, netdev_id, nic_device_id, top_node};
-pub use slots::{PciSlots, PluggedKind};
+pub use hotplug::{DiskPlug, NicPlug, medium_nodes, plug_disk, plug_nic, tap_count};
+pub(crate) use names::{digest, layer_node, layer_prefix, node_key};
+pub use names::{disk_device_id, disk_node, disk_node_names, file_node, netdev_id, nic_device_id, top_node};
+pub use slots::{HotplugKind, PciSlots};
 
 /// The properties of a host that apply to every VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostFacts {
+pub struct QemuCapabilities {
     pub qemu: QemuVersion,
     pub accelerator: Accelerator,
     pub uefi: UefiFirmwares,
@@ -77,9 +77,9 @@ impl UefiFirmwares {
 
 /// What was prepared on this host for this start.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Placed {
+pub struct VmResources {
     /// Every volume, and every file that is a block device. A file that is not listed is a regular file.
-    pub images: Vec<PlacedImage>,
+    pub images: Vec<ResolvedImage>,
     /// For each NIC on a bridge, by name: the descriptors that QEMU inherits, one per queue.
     pub taps: BTreeMap<ShortName, Vec<i32>>,
     /// The VM's own copy of the firmware's variables. It outlives the runtime directory.
@@ -95,15 +95,15 @@ pub struct Placed {
     pub copies: bool,
     /// Set if QEMU waits for the memory of a VM that migrates here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub incoming: Option<Incoming>,
+    pub incoming: Option<IncomingLayout>,
 }
 
 /// What a running QEMU has that its specification does not say. The QEMU that gets its memory must have the same.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Incoming {
+pub struct IncomingLayout {
     /// With its version: `q35` means another one in each version of QEMU.
     pub machine: String,
-    /// See [`HostFacts::cpu_model`].
+    /// See [`QemuCapabilities::cpu_model`].
     #[serde(default)]
     pub cpu_model: Option<CpuModel>,
     /// Devices that were added and removed have left other addresses than a start assigns.
@@ -113,56 +113,60 @@ pub struct Incoming {
 
 /// Where an image is on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacedImage {
+pub struct ResolvedImage {
     pub location: DiskLocation,
     pub path: PathBuf,
-    pub medium: Medium,
+    pub medium: ImageMedium,
     /// The files of a volume that can be sealed: first `path`, then its sealed layers, newest first. Empty for others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub layers: Vec<Layer>,
+    pub layers: Vec<VolumeLayer>,
 }
 
 /// One file of a volume. Its name changes when it is sealed or merged, so QEMU knows it by its inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layer {
+pub struct VolumeLayer {
     pub path: PathBuf,
     pub inode: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Medium {
+pub enum ImageMedium {
     File,
     BlockDevice,
 }
 
-impl Placed {
-    /// See [`PlacedImage::layers`].
-    pub fn layers(&self, location: &DiskLocation) -> &[Layer] {
+impl VmResources {
+    /// See [`ResolvedImage::layers`].
+    pub fn layers(&self, location: &DiskLocation) -> &[VolumeLayer] {
         let image = self.images.iter().find(|image| image.location == *location);
         image.map(|image| image.layers.as_slice()).unwrap_or_default()
     }
 
     /// The same, with other files for one image: the first one, on the sealed layers that follow it.
     #[must_use]
-    pub fn with_files(&self, location: &DiskLocation, path: &Path, layers: &[Layer]) -> Self {
-        let mut placed = self.clone();
-        for image in placed.images.iter_mut().filter(|image| image.location == *location) {
+    pub fn with_files(&self, location: &DiskLocation, path: &Path, layers: &[VolumeLayer]) -> Self {
+        let mut resources = self.clone();
+        for image in resources.images.iter_mut().filter(|image| image.location == *location) {
             (image.path, image.layers) = (path.to_owned(), layers.to_vec());
         }
-        placed
+        resources
     }
 
     /// The path of an image on this host, and whether it is a file or a block device.
-    pub fn resolve<'a>(&'a self, field: &str, location: &'a DiskLocation) -> Result<(&'a Path, Medium), Refused> {
+    pub fn resolve<'a>(
+        &'a self,
+        field: &str,
+        location: &'a DiskLocation,
+    ) -> Result<(&'a Path, ImageMedium), PreflightError> {
         if let Some(image) = self.images.iter().find(|image| image.location == *location) {
             return Ok((&image.path, image.medium));
         }
         match location {
-            DiskLocation::File { path } => Ok((path, Medium::File)),
+            DiskLocation::File { path } => Ok((path, ImageMedium::File)),
             DiskLocation::Volume { .. } => {
                 let location = location.clone();
-                Err(Refused::new(field, Reason::NotPlaced { location }))
+                Err(PreflightError::new(field, PreflightReason::Unresolved { location }))
             }
         }
     }
@@ -184,50 +188,55 @@ impl fmt::Display for CommandLine {
 }
 
 /// The arguments that start this VM on this host.
-pub fn command_line(spec: &VmSpec, id: VmId, host: &HostFacts, placed: &Placed) -> Result<CommandLine, Refused> {
-    let slots = match &placed.incoming {
+pub fn command_line(
+    spec: &VmSpec,
+    id: VmId,
+    host: &QemuCapabilities,
+    resources: &VmResources,
+) -> Result<CommandLine, PreflightError> {
+    let slots = match &resources.incoming {
         Some(incoming) => incoming.slots.clone(),
         None => assign_slots(spec)?,
     };
-    let mut arguments = Arguments::default();
+    let mut arguments = ArgvBuilder::default();
     board::write_identity(spec, id, &mut arguments);
-    board::write_machine(spec, host, placed, &mut arguments)?;
+    board::write_machine(spec, host, resources, &mut arguments)?;
     slots.write_ports(|kind, name| needs_io(spec, kind, name), &mut arguments);
     board::write_channels(spec, host, &mut arguments);
-    if placed.copies {
-        board::write_copies_monitor(&mut arguments);
+    if resources.copies {
+        board::write_replication_monitor(&mut arguments);
     }
     board::write_entropy(spec, &mut arguments);
     board::write_single_devices(spec, &mut arguments);
     write_controllers(spec, &mut arguments);
-    write_disks(spec, placed, &slots, &mut arguments)?;
-    write_nics(spec, placed, &slots, &mut arguments)?;
-    if let Some(serial) = &placed.seed {
+    write_disks(spec, resources, &slots, &mut arguments)?;
+    write_nics(spec, resources, &slots, &mut arguments)?;
+    if let Some(serial) = &resources.seed {
         board::write_seed(spec, serial, &mut arguments);
     }
-    if let Some(descriptor) = placed.tpm {
+    if let Some(descriptor) = resources.tpm {
         board::write_tpm(descriptor, &mut arguments);
     }
-    if placed.incoming.is_some() {
+    if resources.incoming.is_some() {
         arguments.plain("-incoming", "defer");
     }
     let arguments = arguments.finish();
     Ok(CommandLine { arguments, slots })
 }
 
-fn assign_slots(spec: &VmSpec) -> Result<PciSlots, Refused> {
+fn assign_slots(spec: &VmSpec) -> Result<PciSlots, PreflightError> {
     let disks = (0..)
         .zip(&spec.disks)
         .filter(|(_, disk)| disk.bus == DiskBus::VirtioBlk);
-    let disks = disks.map(|(index, disk)| (PluggedKind::Disk, &disk.name, format!("disks[{index}]")));
+    let disks = disks.map(|(index, disk)| (HotplugKind::Disk, &disk.name, format!("disks[{index}]")));
     let nics = (0..).zip(&spec.nics);
-    let nics = nics.map(|(index, nic)| (PluggedKind::Nic, &nic.name, format!("nics[{index}]")));
+    let nics = nics.map(|(index, nic)| (HotplugKind::Nic, &nic.name, format!("nics[{index}]")));
     PciSlots::assign(&spec.machine, disks.chain(nics))
 }
 
-fn needs_io(spec: &VmSpec, kind: PluggedKind, name: &ShortName) -> bool {
+fn needs_io(spec: &VmSpec, kind: HotplugKind, name: &ShortName) -> bool {
     let is_old = |nic: &plasmavmc_types::Nic| nic.name == *name && nic.model == NicModel::E1000;
-    kind == PluggedKind::Nic && spec.nics.iter().any(is_old)
+    kind == HotplugKind::Nic && spec.nics.iter().any(is_old)
 }
 
 /// The position of a device in the boot order, counted from 1. 0 is reserved for a kernel that the host passes
@@ -247,61 +256,71 @@ fn boot_index(spec: &VmSpec, name: &ShortName) -> Option<usize> {
 }
 
 /// The number of drives on SATA: disks first, then CD-ROMs.
-fn sata_disks(spec: &VmSpec) -> usize {
+fn sata_disk_count(spec: &VmSpec) -> usize {
     spec.disks.iter().filter(|disk| disk.bus == DiskBus::Sata).count()
 }
 
-fn write_controllers(spec: &VmSpec, arguments: &mut Arguments) {
+fn write_controllers(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     let family = spec.machine.family();
     if spec.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi) {
         arguments.json("-device", &board::scsi_controller(family));
     }
-    let drives = sata_disks(spec) + spec.cdroms.len();
+    let drives = sata_disk_count(spec) + spec.cdroms.len();
     let controllers = drives
         .checked_sub(1)
-        .map_or(0, |last| Attachment::sata_controller(last) + 1);
+        .map_or(0, |last| DiskAttachment::sata_controller(last) + 1);
     for controller in 0..controllers {
-        let id = Attachment::sata_controller_id(controller);
+        let id = DiskAttachment::sata_controller_id(controller);
         arguments.json("-device", &board::sata_controller(family, controller, id));
     }
 }
 
-fn write_disks(spec: &VmSpec, placed: &Placed, slots: &PciSlots, arguments: &mut Arguments) -> Result<(), Refused> {
+fn write_disks(
+    spec: &VmSpec,
+    resources: &VmResources,
+    slots: &PciSlots,
+    arguments: &mut ArgvBuilder,
+) -> Result<(), PreflightError> {
     let (mut scsi, mut sata) = (0.., 0..);
     for (index, disk) in spec.disks.iter().enumerate() {
         let field = format!("disks[{index}]");
-        for node in drive_nodes(disk, &field, placed)? {
+        for node in drive_nodes(disk, &field, resources)? {
             arguments.json("-blockdev", &node);
         }
         let attachment = match disk.bus {
             DiskBus::VirtioScsi => {
-                let known = placed.incoming.as_ref().and_then(|it| it.scsi_ids.get(&disk.name));
-                Attachment::Scsi(known.copied().or(scsi.next()))
+                let known = resources.incoming.as_ref().and_then(|it| it.scsi_ids.get(&disk.name));
+                DiskAttachment::Scsi(known.copied().or(scsi.next()))
             }
-            DiskBus::Sata => Attachment::Sata(sata.next().unwrap_or_default()),
-            DiskBus::VirtioBlk => Attachment::Pci(find_slot(spec, slots, PluggedKind::Disk, &disk.name, field)?),
+            DiskBus::Sata => DiskAttachment::Sata(sata.next().unwrap_or_default()),
+            DiskBus::VirtioBlk => DiskAttachment::Pci(find_slot(spec, slots, HotplugKind::Disk, &disk.name, field)?),
         };
         let boot_index = boot_index(spec, &disk.name);
-        arguments.json("-device", &disk_device(disk, placed, attachment, boot_index));
+        arguments.json("-device", &disk_device(disk, resources, attachment, boot_index));
     }
     for (index, cdrom) in spec.cdroms.iter().enumerate() {
-        for node in cdrom_nodes(cdrom, &format!("cdroms[{index}]"), placed)? {
+        for node in cdrom_nodes(cdrom, &format!("cdroms[{index}]"), resources)? {
             arguments.json("-blockdev", &node);
         }
-        let number = sata_disks(spec) + index;
+        let number = sata_disk_count(spec) + index;
         arguments.json("-device", &cdrom_device(cdrom, number, boot_index(spec, &cdrom.name)));
     }
     Ok(())
 }
 
-fn write_nics(spec: &VmSpec, placed: &Placed, slots: &PciSlots, arguments: &mut Arguments) -> Result<(), Refused> {
+fn write_nics(
+    spec: &VmSpec,
+    resources: &VmResources,
+    slots: &PciSlots,
+    arguments: &mut ArgvBuilder,
+) -> Result<(), PreflightError> {
     for (index, nic) in spec.nics.iter().enumerate() {
         let field = format!("nics[{index}]");
-        let taps = placed.taps.get(&nic.name).map(Vec::as_slice).unwrap_or_default();
+        let taps = resources.taps.get(&nic.name).map(Vec::as_slice).unwrap_or_default();
         let taps: Vec<String> = taps.iter().map(i32::to_string).collect();
         arguments.json("-netdev", &netdev(nic, &field, &taps)?);
-        let place = find_slot(spec, slots, PluggedKind::Nic, &nic.name, field)?;
-        arguments.json("-device", &nic_device(nic, place, boot_index(spec, &nic.name)));
+        let address = find_slot(spec, slots, HotplugKind::Nic, &nic.name, field)?;
+        arguments.json("-device", &nic_device(nic, address, boot_index(spec, &nic.name)));
     }
     Ok(())
 }
@@ -309,11 +328,11 @@ fn write_nics(spec: &VmSpec, placed: &Placed, slots: &PciSlots, arguments: &mut 
 fn find_slot(
     spec: &VmSpec,
     slots: &PciSlots,
-    kind: PluggedKind,
+    kind: HotplugKind,
     name: &ShortName,
     field: String,
-) -> Result<slots::Place, Refused> {
+) -> Result<slots::PciAddress, PreflightError> {
     let machine = spec.machine.clone();
     let found = slots.find(machine.family(), kind, name);
-    found.ok_or_else(|| Refused::new(field, Reason::NoSlot { machine, room: 0 }))
+    found.ok_or_else(|| PreflightError::new(field, PreflightReason::NoSlot { machine, capacity: 0 }))
 }

@@ -10,7 +10,7 @@ const HEX_DIGITS: usize = 16;
 
 /// A name that is short enough for a block node. A long name is cut, and a digest is appended after a dot. Short names
 /// contain no dot, so the two kinds cannot collide.
-pub(crate) fn key(name: &ShortName) -> String {
+pub(crate) fn node_key(name: &ShortName) -> String {
     let text = name.as_str();
     if text.len() <= MAX_KEY_BYTES {
         return text.to_owned();
@@ -28,25 +28,25 @@ pub(crate) fn digest(text: &str) -> u64 {
 
 /// The block node of a disk's or CD-ROM's image. The guest reads and writes it, directly or through [`top_node`].
 pub fn disk_node(disk: &ShortName) -> String {
-    format!("disk-{}", key(disk))
+    format!("disk-{}", node_key(disk))
 }
 
 /// The block node above [`disk_node`], if the disk can have replicas: they join and leave below it, and the guest's
 /// device never changes.
 pub fn top_node(disk: &ShortName) -> String {
-    format!("top-{}", key(disk))
+    format!("top-{}", node_key(disk))
 }
 
 /// The block node of the file below [`disk_node`].
 pub fn file_node(disk: &ShortName) -> String {
-    format!("file-{}", key(disk))
+    format!("file-{}", node_key(disk))
 }
 
 /// The format node and the file node of a backing image. `layer` counts from the disk down.
 pub(super) fn backing_nodes(disk: &ShortName, layer: usize) -> (String, String) {
     (
-        format!("back{layer}-{}", key(disk)),
-        format!("backfile{layer}-{}", key(disk)),
+        format!("back{layer}-{}", node_key(disk)),
+        format!("backfile{layer}-{}", node_key(disk)),
     )
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn layer_node(disk: &ShortName, inode: u64) -> String {
 }
 
 /// Apart from its layers, all block nodes that a disk may have, each before those below it.
-pub fn disk_nodes_of(disk: &Disk) -> Vec<String> {
+pub fn disk_node_names(disk: &Disk) -> Vec<String> {
     let mut nodes = vec![top_node(&disk.name), disk_node(&disk.name), file_node(&disk.name)];
     for layer in 1..=disk.backing.len() {
         let (format, file) = backing_nodes(&disk.name, layer);
@@ -72,17 +72,17 @@ pub fn disk_nodes_of(disk: &Disk) -> Vec<String> {
 
 /// The device that the guest sees as a disk or CD-ROM. Used by `device_del`.
 pub fn disk_device_id(disk: &ShortName) -> String {
-    format!("disk-{}", key(disk))
+    format!("disk-{}", node_key(disk))
 }
 
 /// The device that the guest sees as a network card.
 pub fn nic_device_id(nic: &ShortName) -> String {
-    format!("nic-{}", key(nic))
+    format!("nic-{}", node_key(nic))
 }
 
 /// The host's side of a network card. Used by `netdev_del`.
 pub fn netdev_id(nic: &ShortName) -> String {
-    format!("net-{}", key(nic))
+    format!("net-{}", node_key(nic))
 }
 
 #[cfg(test)]

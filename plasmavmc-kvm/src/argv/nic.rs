@@ -5,41 +5,41 @@
 use plasmavmc_types::{Nic, NicModel, NicNetwork};
 
 use super::names::{netdev_id, nic_device_id};
-use super::option::Object;
-use super::slots::Place;
-use crate::refused::{Reason, Refused};
+use super::option::QemuObject;
+use super::slots::PciAddress;
+use crate::refused::{PreflightError, PreflightReason};
 
 /// The host's side of a card. `taps` are descriptor numbers, or the names given to descriptors over QMP.
-pub(super) fn netdev(nic: &Nic, field: &str, taps: &[String]) -> Result<Object, Refused> {
+pub(super) fn netdev(nic: &Nic, field: &str, taps: &[String]) -> Result<QemuObject, PreflightError> {
     let id = netdev_id(&nic.name);
-    let wanted = match nic.network {
+    let expected = match nic.network {
         NicNetwork::User => 0,
         NicNetwork::Named(_) | NicNetwork::Bridge(_) => nic.queues,
     };
-    if taps.len() != usize::from(wanted) {
+    if taps.len() != usize::from(expected) {
         let given = taps.len();
-        return Err(Refused::new(
+        return Err(PreflightError::new(
             format!("{field}.queues"),
-            Reason::TapsDiffer { wanted, given },
+            PreflightReason::TapCountMismatch { expected, given },
         ));
     }
-    let tap = Object::new("type", "tap").with("id", id.as_str());
+    let tap = QemuObject::new("type", "tap").with("id", id.as_str());
     Ok(match taps {
-        [] => Object::new("type", "user").with("id", id),
+        [] => QemuObject::new("type", "user").with("id", id),
         [one] => tap.with("fd", one.as_str()),
         several => tap.with("fds", several.join(":")),
     })
 }
 
 /// The card that the guest sees. Without a boot index it loads no boot ROM, because not every host has the ROM files.
-pub(super) fn nic_device(nic: &Nic, place: Place, boot_index: Option<usize>) -> Object {
+pub(super) fn nic_device(nic: &Nic, address: PciAddress, boot_index: Option<usize>) -> QemuObject {
     let driver = match nic.model {
         NicModel::Virtio => "virtio-net-pci",
         NicModel::E1000 => "e1000",
     };
     let has_queues = nic.queues > 1;
     let no_rom = boot_index.is_none().then_some("");
-    let device = Object::new("driver", driver)
+    let device = QemuObject::new("driver", driver)
         .with("id", nic_device_id(&nic.name))
         .with("netdev", netdev_id(&nic.name))
         .with("mac", nic.mac.to_string())
@@ -48,5 +48,5 @@ pub(super) fn nic_device(nic: &Nic, place: Place, boot_index: Option<usize>) -> 
         .with_some("vectors", has_queues.then(|| 2 * nic.queues + 2))
         .with_some("romfile", no_rom)
         .with_some("bootindex", boot_index);
-    place.of(device)
+    address.apply(device)
 }

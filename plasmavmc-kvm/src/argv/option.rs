@@ -9,13 +9,13 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use crate::refused::{Reason, Refused};
+use crate::refused::{PreflightError, PreflightReason};
 
 /// A list of arguments under construction.
 #[derive(Debug, Default)]
-pub(super) struct Arguments(Vec<String>);
+pub(super) struct ArgvBuilder(Vec<String>);
 
-impl Arguments {
+impl ArgvBuilder {
     pub fn flag(&mut self, option: &str) {
         self.0.push(option.to_owned());
     }
@@ -37,7 +37,7 @@ impl Arguments {
         self.plain(option, text);
     }
 
-    pub fn json(&mut self, option: &str, value: &Object) {
+    pub fn json(&mut self, option: &str, value: &QemuObject) {
         self.plain(option, Value::Object(value.0.clone()).to_string());
     }
 
@@ -48,9 +48,9 @@ impl Arguments {
 
 /// A QEMU object in JSON, which has the same form on the command line and over QMP.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Object(Map<String, Value>);
+pub(super) struct QemuObject(Map<String, Value>);
 
-impl Object {
+impl QemuObject {
     /// `kind` is the key that QEMU uses for the object's kind: driver, type or qom-type.
     pub fn new(kind: &str, name: &str) -> Self {
         Self(Map::new()).with(kind, name)
@@ -76,10 +76,10 @@ impl Object {
 }
 
 /// A path as text that QEMU interprets in the same way as we do.
-pub(super) fn path_text<'a>(field: &str, path: &'a Path) -> Result<&'a str, Refused> {
+pub(super) fn path_text<'a>(field: &str, path: &'a Path) -> Result<&'a str, PreflightError> {
     let refuse = |problem| {
         let text = path.to_string_lossy().into_owned();
-        Refused::new(field, Reason::UnsafeText { text, problem })
+        PreflightError::new(field, PreflightReason::UnsafeText { text, problem })
     };
     let text = path.to_str().ok_or_else(|| refuse("is not UTF-8"))?;
     if text.contains(char::is_control) {

@@ -26,8 +26,8 @@ use std::collections::BTreeMap;
 use plasmavmc_types::{MachineFamily, MachineType, ShortName};
 use serde::{Deserialize, Serialize};
 
-use super::option::{Arguments, Object};
-use crate::refused::{Reason, Refused};
+use super::option::{ArgvBuilder, QemuObject};
+use crate::refused::{PreflightError, PreflightReason};
 
 /// How many disks and how many NICs can be added to a running VM on q35, within the maximum number of ports.
 const FREE_PORTS: u8 = 4;
@@ -38,26 +38,26 @@ const PORTS_PER_ADDRESS: u8 = 8;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PciSlots {
     /// The number of root ports that exist; a VM on pc has none.
-    ports: BTreeMap<PluggedKind, u8>,
-    taken: BTreeMap<PluggedKind, BTreeMap<u8, ShortName>>,
+    ports: BTreeMap<HotplugKind, u8>,
+    taken: BTreeMap<HotplugKind, BTreeMap<u8, ShortName>>,
 }
 
 /// The kinds of devices that have their own address ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PluggedKind {
+pub enum HotplugKind {
     Disk,
     Nic,
 }
 
 /// The values of a device's `bus` and `addr`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct PciAddress {
     pub bus: String,
     pub addr: Option<String>,
 }
 
-impl Place {
+impl PciAddress {
     /// The fixed address of a single device.
     pub fn fixed(family: MachineFamily, addr: &str) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl Place {
         }
     }
 
-    pub fn of(self, device: Object) -> Object {
+    pub fn apply(self, device: QemuObject) -> QemuObject {
         device.with("bus", self.bus).with_some("addr", self.addr)
     }
 }
@@ -78,29 +78,29 @@ fn root_bus(family: MachineFamily) -> &'static str {
     }
 }
 
-impl PluggedKind {
-    fn word(self) -> &'static str {
+impl HotplugKind {
+    fn as_str(self) -> &'static str {
         match self {
-            PluggedKind::Disk => "disk",
-            PluggedKind::Nic => "nic",
+            HotplugKind::Disk => "disk",
+            HotplugKind::Nic => "nic",
         }
     }
 
     /// The chassis numbers of a machine's root ports have to be unique.
     fn first_chassis(self) -> u8 {
         match self {
-            PluggedKind::Nic => 1,
-            PluggedKind::Disk => 17,
+            HotplugKind::Nic => 1,
+            HotplugKind::Disk => 17,
         }
     }
 
     /// The first address, and the number of places.
     fn range(self, family: MachineFamily) -> (u8, u8) {
         match (family, self) {
-            (MachineFamily::Q35, PluggedKind::Nic) => (0x10, 16),
-            (MachineFamily::Q35, PluggedKind::Disk) => (0x14, 32),
-            (MachineFamily::Pc, PluggedKind::Nic) => (0x09, 7),
-            (MachineFamily::Pc, PluggedKind::Disk) => (0x10, 15),
+            (MachineFamily::Q35, HotplugKind::Nic) => (0x10, 16),
+            (MachineFamily::Q35, HotplugKind::Disk) => (0x14, 32),
+            (MachineFamily::Pc, HotplugKind::Nic) => (0x09, 7),
+            (MachineFamily::Pc, HotplugKind::Disk) => (0x10, 15),
         }
     }
 }
@@ -109,18 +109,18 @@ impl PciSlots {
     /// Assigns places to the devices that a VM starts with.
     pub(super) fn assign<'a>(
         machine: &MachineType,
-        devices: impl IntoIterator<Item = (PluggedKind, &'a ShortName, String)>,
-    ) -> Result<Self, Refused> {
+        devices: impl IntoIterator<Item = (HotplugKind, &'a ShortName, String)>,
+    ) -> Result<Self, PreflightError> {
         let mut slots = Self::default();
         for (kind, name, field) in devices {
-            slots.take(machine, kind, name, &field)?;
+            slots.allocate(machine, kind, name, &field)?;
         }
         if machine.family() == MachineFamily::Q35 {
-            for kind in [PluggedKind::Nic, PluggedKind::Disk] {
+            for kind in [HotplugKind::Nic, HotplugKind::Disk] {
                 let used = slots.taken.get(&kind).map_or(0, BTreeMap::len);
                 let used = u8::try_from(used).unwrap_or(u8::MAX);
-                let (_, room) = kind.range(MachineFamily::Q35);
-                slots.ports.insert(kind, used.saturating_add(FREE_PORTS).min(room));
+                let (_, capacity) = kind.range(MachineFamily::Q35);
+                slots.ports.insert(kind, used.saturating_add(FREE_PORTS).min(capacity));
             }
         }
         Ok(slots)
@@ -128,63 +128,63 @@ impl PciSlots {
 
     /// Assigns a free place to a device: above all others, because a start assigns places in the order of the
     /// specification, where new devices come last. A guest then finds the device at the same address again.
-    pub(super) fn take(
+    pub(super) fn allocate(
         &mut self,
         machine: &MachineType,
-        kind: PluggedKind,
+        kind: HotplugKind,
         name: &ShortName,
         field: &str,
-    ) -> Result<Place, Refused> {
-        let (_, most) = kind.range(machine.family());
-        let room = self.ports.get(&kind).copied().unwrap_or(most);
+    ) -> Result<PciAddress, PreflightError> {
+        let (_, max_slots) = kind.range(machine.family());
+        let capacity = self.ports.get(&kind).copied().unwrap_or(max_slots);
         let taken = self.taken.entry(kind).or_default();
         let next = taken.keys().next_back().map_or(0, |last| last + 1);
-        let free = (next..room)
-            .chain(0..next.min(room))
+        let free = (next..capacity)
+            .chain(0..next.min(capacity))
             .find(|index| !taken.contains_key(index));
         let machine = machine.clone();
         let index = free.ok_or_else(|| {
-            Refused::new(
+            PreflightError::new(
                 field,
-                Reason::NoSlot {
+                PreflightReason::NoSlot {
                     machine: machine.clone(),
-                    room,
+                    capacity,
                 },
             )
         })?;
         taken.insert(index, name.clone());
-        Ok(Self::place(machine.family(), kind, index))
+        Ok(Self::address(machine.family(), kind, index))
     }
 
     /// Frees the place of a removed device. Does nothing if it has none.
-    pub fn release(&mut self, kind: PluggedKind, name: &ShortName) {
+    pub fn release(&mut self, kind: HotplugKind, name: &ShortName) {
         if let Some(taken) = self.taken.get_mut(&kind) {
             taken.retain(|_, holder| holder != name);
         }
     }
 
     /// The place of the device with this name.
-    pub(super) fn find(&self, family: MachineFamily, kind: PluggedKind, name: &ShortName) -> Option<Place> {
+    pub(super) fn find(&self, family: MachineFamily, kind: HotplugKind, name: &ShortName) -> Option<PciAddress> {
         let mut taken = self.taken.get(&kind)?.iter();
         let (index, _) = taken.find(|(_, holder)| *holder == name)?;
-        Some(Self::place(family, kind, *index))
+        Some(Self::address(family, kind, *index))
     }
 
-    fn place(family: MachineFamily, kind: PluggedKind, index: u8) -> Place {
+    fn address(family: MachineFamily, kind: HotplugKind, index: u8) -> PciAddress {
         let (first, _) = kind.range(family);
         match family {
-            MachineFamily::Q35 => Place {
+            MachineFamily::Q35 => PciAddress {
                 bus: port_id(kind, index),
                 addr: None,
             },
-            MachineFamily::Pc => Place::fixed(family, &format!("{:#04x}", first + index)),
+            MachineFamily::Pc => PciAddress::fixed(family, &format!("{:#04x}", first + index)),
         }
     }
 
     /// Writes the options that create the root ports.
     ///
     /// A port reserves I/O space only if its device needs it: there are only 64 KiB, which sixteen ports would use up.
-    pub(super) fn write_ports(&self, needs_io: impl Fn(PluggedKind, &ShortName) -> bool, arguments: &mut Arguments) {
+    pub(super) fn write_ports(&self, needs_io: impl Fn(HotplugKind, &ShortName) -> bool, arguments: &mut ArgvBuilder) {
         for (kind, count) in &self.ports {
             let (first, _) = kind.range(MachineFamily::Q35);
             for index in 0..*count {
@@ -196,7 +196,7 @@ impl PciSlots {
                     first + index / PORTS_PER_ADDRESS,
                     index % PORTS_PER_ADDRESS
                 );
-                let port = Object::new("driver", "pcie-root-port")
+                let port = QemuObject::new("driver", "pcie-root-port")
                     .with("id", port_id(*kind, index))
                     .with("bus", "pcie.0")
                     .with("addr", addr)
@@ -210,8 +210,8 @@ impl PciSlots {
     }
 }
 
-fn port_id(kind: PluggedKind, index: u8) -> String {
-    format!("{}-port-{index}", kind.word())
+fn port_id(kind: HotplugKind, index: u8) -> String {
+    format!("{}-port-{index}", kind.as_str())
 }
 
 #[cfg(test)]
@@ -230,17 +230,17 @@ mod tests {
     fn a_new_device_comes_after_the_others_and_takes_places_that_were_left_last() {
         let q35 = machine("q35");
         let cold = [
-            (PluggedKind::Disk, &name(0), String::new()),
-            (PluggedKind::Disk, &name(1), String::new()),
+            (HotplugKind::Disk, &name(0), String::new()),
+            (HotplugKind::Disk, &name(1), String::new()),
         ];
         let mut slots = PciSlots::assign(&q35, cold).unwrap();
-        slots.release(PluggedKind::Disk, &name(0));
-        assert_eq!(slots.find(q35.family(), PluggedKind::Disk, &name(0)), None);
-        let place = slots.take(&q35, PluggedKind::Disk, &name(9), "disks[2]").unwrap();
+        slots.release(HotplugKind::Disk, &name(0));
+        assert_eq!(slots.find(q35.family(), HotplugKind::Disk, &name(0)), None);
+        let place = slots.allocate(&q35, HotplugKind::Disk, &name(9), "disks[2]").unwrap();
         assert_eq!(place.bus, "disk-port-2");
-        assert_eq!(slots.find(q35.family(), PluggedKind::Disk, &name(9)), Some(place));
+        assert_eq!(slots.find(q35.family(), HotplugKind::Disk, &name(9)), Some(place));
         let last = (10..)
-            .map_while(|index| slots.take(&q35, PluggedKind::Disk, &name(index), "x").ok())
+            .map_while(|index| slots.allocate(&q35, HotplugKind::Disk, &name(index), "x").ok())
             .last();
         assert_eq!(last.unwrap().bus, "disk-port-0");
     }
@@ -248,13 +248,16 @@ mod tests {
     #[test]
     fn a_vm_has_as_many_places_as_it_started_with() {
         let q35 = machine("q35");
-        let mut slots = PciSlots::assign(&q35, [(PluggedKind::Nic, &name(0), String::new())]).unwrap();
+        let mut slots = PciSlots::assign(&q35, [(HotplugKind::Nic, &name(0), String::new())]).unwrap();
         for index in 1..=FREE_PORTS {
-            slots.take(&q35, PluggedKind::Nic, &name(index), "nics[1]").unwrap();
+            slots.allocate(&q35, HotplugKind::Nic, &name(index), "nics[1]").unwrap();
         }
-        let refused = slots.take(&q35, PluggedKind::Nic, &name(9), "nics[5]").unwrap_err();
+        let refused = slots.allocate(&q35, HotplugKind::Nic, &name(9), "nics[5]").unwrap_err();
         assert_eq!(refused.field, "nics[5]");
-        assert!(matches!(refused.reason, Reason::NoSlot { room: 5, .. }), "{refused}");
+        assert!(
+            matches!(refused.reason, PreflightReason::NoSlot { capacity: 5, .. }),
+            "{refused}"
+        );
     }
 
     #[test]
@@ -262,13 +265,13 @@ mod tests {
         let pc = machine("pc");
         let mut slots = PciSlots::default();
         let mut seen = std::collections::BTreeSet::new();
-        for (kind, count) in [(PluggedKind::Nic, 7), (PluggedKind::Disk, 15)] {
+        for (kind, count) in [(HotplugKind::Nic, 7), (HotplugKind::Disk, 15)] {
             for index in 0..count {
-                let place = slots.take(&pc, kind, &name(index), "x").unwrap();
+                let place = slots.allocate(&pc, kind, &name(index), "x").unwrap();
                 assert_eq!(place.bus, "pci.0");
                 assert!(seen.insert(place.addr), "{index}");
             }
-            assert!(slots.take(&pc, kind, &name(99), "x").is_err());
+            assert!(slots.allocate(&pc, kind, &name(99), "x").is_err());
         }
     }
 }

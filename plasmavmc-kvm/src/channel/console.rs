@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::inbox::Incoming;
+use super::inbox::ChannelEvent;
 use super::port::{Channel, ChannelSender, SendError};
 
 /// The last bytes of a console, with their position in its whole output.
@@ -43,18 +43,18 @@ impl Scrollback {
         self.bytes.clear();
     }
 
-    fn from(&self, place: u64) -> Vec<u8> {
-        let skipped = usize::try_from(place.saturating_sub(self.start)).unwrap_or(usize::MAX);
+    fn bytes_from(&self, position: u64) -> Vec<u8> {
+        let skipped = usize::try_from(position.saturating_sub(self.start)).unwrap_or(usize::MAX);
         self.bytes.iter().skip(skipped).copied().collect()
     }
 }
 
 /// Returns the console's output from before this process was attached.
-pub type Past = Box<dyn FnOnce() -> Vec<u8> + Send>;
+pub type HistoryLoader = Box<dyn FnOnce() -> Vec<u8> + Send>;
 
 /// What a watcher receives next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Watched {
+pub enum ConsoleChunk {
     Bytes(Vec<u8>),
     /// This many bytes were overwritten before the watcher read them.
     Missed {
@@ -67,7 +67,7 @@ pub enum Watched {
 pub struct Console {
     scrollback: Arc<Mutex<Scrollback>>,
     /// The total number of bytes that the console has written.
-    shown: watch::Receiver<u64>,
+    end_position: watch::Receiver<u64>,
     sender: ChannelSender,
     /// Dropping it ends the task.
     _alive: tokio::sync::oneshot::Sender<()>,
@@ -76,24 +76,30 @@ pub struct Console {
 
 impl Console {
     pub fn attach(channel: Channel, scrollback_bytes: usize) -> Self {
-        Self::attach_after(channel, scrollback_bytes, Box::new(Vec::new))
+        Self::reattach(channel, scrollback_bytes, Box::new(Vec::new))
     }
 
-    /// Attaches to a console that another server was attached to before. `past` is called when QEMU has connected: from
+    /// Attaches to a console that another server was attached to before. `history` is called when QEMU has connected: from
     /// then on no output is missed, and output from the same moment is shown twice rather than not at all.
-    pub fn attach_after(channel: Channel, scrollback_bytes: usize, past: Past) -> Self {
+    pub fn reattach(channel: Channel, scrollback_bytes: usize, history: HistoryLoader) -> Self {
         let scrollback = Arc::new(Mutex::new(Scrollback {
             bytes: VecDeque::new(),
             start: 0,
             limit_bytes: scrollback_bytes,
         }));
-        let (show, shown) = watch::channel(0);
+        let (end_sender, end_position) = watch::channel(0);
         let (alive, released) = tokio::sync::oneshot::channel();
         let sender = channel.sender();
-        let task = tokio::spawn(follow(channel, Arc::clone(&scrollback), show, released, past));
+        let task = tokio::spawn(fill_scrollback(
+            channel,
+            Arc::clone(&scrollback),
+            end_sender,
+            released,
+            history,
+        ));
         Self {
             scrollback,
-            shown,
+            end_position,
             sender,
             _alive: alive,
             task,
@@ -101,22 +107,22 @@ impl Console {
     }
 
     /// A new watcher, which first receives the scroll-back.
-    pub fn watch(&self) -> Watcher {
-        Watcher {
-            place: self.scrollback.lock().start,
+    pub fn watch(&self) -> ConsoleWatcher {
+        ConsoleWatcher {
+            position: self.scrollback.lock().start,
             scrollback: Arc::clone(&self.scrollback),
-            shown: self.shown.clone(),
+            end_position: self.end_position.clone(),
         }
     }
 
     /// The output that is still kept.
     pub fn scrollback(&self) -> Vec<u8> {
-        self.scrollback.lock().from(0)
+        self.scrollback.lock().bytes_from(0)
     }
 
     /// Sends input to the console.
-    pub async fn write(&self, bytes: Vec<u8>, within: Duration) -> Result<(), SendError> {
-        self.sender.send(bytes, within).await
+    pub async fn write(&self, bytes: Vec<u8>, timeout: Duration) -> Result<(), SendError> {
+        self.sender.send(bytes, timeout).await
     }
 
     /// Ends the console and its channel, and waits for both.
@@ -128,14 +134,14 @@ impl Console {
     }
 }
 
-async fn follow(
+async fn fill_scrollback(
     mut channel: Channel,
     scrollback: Arc<Mutex<Scrollback>>,
-    show: watch::Sender<u64>,
+    end_sender: watch::Sender<u64>,
     mut released: tokio::sync::oneshot::Receiver<()>,
-    past: Past,
+    history: HistoryLoader,
 ) {
-    let mut past = Some(past);
+    let mut history = Some(history);
     loop {
         let incoming = tokio::select! {
             _ = &mut released => break,
@@ -144,56 +150,56 @@ async fn follow(
         let end = {
             let mut scrollback = scrollback.lock();
             match incoming {
-                Some(Incoming::Data(bytes)) => scrollback.append(&bytes),
-                Some(Incoming::Lost { bytes }) => scrollback.skip(bytes),
-                Some(Incoming::Connected) => {
-                    if let Some(past) = past.take() {
-                        scrollback.append(&past());
+                Some(ChannelEvent::Data(bytes)) => scrollback.append(&bytes),
+                Some(ChannelEvent::Lost { bytes }) => scrollback.skip(bytes),
+                Some(ChannelEvent::Connected) => {
+                    if let Some(history) = history.take() {
+                        scrollback.append(&history());
                     }
                 }
-                Some(Incoming::Disconnected) => {}
+                Some(ChannelEvent::Disconnected) => {}
                 None => break,
             }
             scrollback.end()
         };
-        show.send_replace(end);
+        end_sender.send_replace(end);
     }
     channel.close().await;
 }
 
 /// A reader of a console's output.
 #[derive(Debug, Clone)]
-pub struct Watcher {
+pub struct ConsoleWatcher {
     scrollback: Arc<Mutex<Scrollback>>,
-    shown: watch::Receiver<u64>,
+    end_position: watch::Receiver<u64>,
     /// The position up to which it has read.
-    place: u64,
+    position: u64,
 }
 
-impl Watcher {
+impl ConsoleWatcher {
     /// The next output; `None` once the console has ended and everything was read. Cancel-safe.
-    pub async fn next(&mut self) -> Option<Watched> {
+    pub async fn next(&mut self) -> Option<ConsoleChunk> {
         loop {
             // Before looking, so that output that arrives after the look wakes us up again.
-            self.shown.borrow_and_update();
-            if let Some(seen) = self.look() {
+            self.end_position.borrow_and_update();
+            if let Some(seen) = self.try_next() {
                 return Some(seen);
             }
-            if self.shown.changed().await.is_err() {
-                return self.look();
+            if self.end_position.changed().await.is_err() {
+                return self.try_next();
             }
         }
     }
 
-    fn look(&mut self) -> Option<Watched> {
+    fn try_next(&mut self) -> Option<ConsoleChunk> {
         let scrollback = self.scrollback.lock();
-        if self.place < scrollback.start {
-            let bytes = scrollback.start - self.place;
-            self.place = scrollback.start;
-            return Some(Watched::Missed { bytes });
+        if self.position < scrollback.start {
+            let bytes = scrollback.start - self.position;
+            self.position = scrollback.start;
+            return Some(ConsoleChunk::Missed { bytes });
         }
-        let bytes = scrollback.from(self.place);
-        self.place = scrollback.end();
-        (!bytes.is_empty()).then_some(Watched::Bytes(bytes))
+        let bytes = scrollback.bytes_from(self.position);
+        self.position = scrollback.end();
+        (!bytes.is_empty()).then_some(ConsoleChunk::Bytes(bytes))
     }
 }

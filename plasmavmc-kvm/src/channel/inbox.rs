@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 /// What a channel's consumer receives, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Incoming {
+pub enum ChannelEvent {
     /// QEMU has connected. A partial frame from before will never be completed.
     Connected,
     Data(Vec<u8>),
@@ -21,20 +21,20 @@ pub enum Incoming {
 }
 
 /// Small reads are combined up to this size.
-const GATHERED_BYTES: usize = 64 * 1024;
+const MAX_COALESCED_BYTES: usize = 64 * 1024;
 /// Limits the connection changes that are kept while the consumer takes nothing.
 const MAX_ENTRIES: usize = 4096;
 
 /// A queue from the task to the consumer.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    state: Mutex<State>,
+    state: Mutex<InboxState>,
     filled: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    entries: VecDeque<Incoming>,
+struct InboxState {
+    entries: VecDeque<ChannelEvent>,
     bytes: usize,
     limit_bytes: usize,
     lost_bytes: u64,
@@ -44,7 +44,7 @@ struct State {
 impl Inbox {
     pub fn new(limit_bytes: usize) -> Self {
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(InboxState {
                 entries: VecDeque::new(),
                 bytes: 0,
                 limit_bytes,
@@ -55,7 +55,7 @@ impl Inbox {
         }
     }
 
-    pub fn put(&self, incoming: Incoming) {
+    pub fn put(&self, incoming: ChannelEvent) {
         self.state.lock().put(incoming);
         self.filled.notify_one();
     }
@@ -72,7 +72,7 @@ impl Inbox {
     }
 
     /// The next entry; `None` once the channel is closed and everything was taken. For one consumer only. Cancel-safe.
-    pub async fn take(&self) -> Option<Incoming> {
+    pub async fn take(&self) -> Option<ChannelEvent> {
         loop {
             {
                 let mut state = self.state.lock();
@@ -93,14 +93,14 @@ impl Inbox {
     }
 }
 
-impl State {
-    fn put(&mut self, incoming: Incoming) {
+impl InboxState {
+    fn put(&mut self, incoming: ChannelEvent) {
         if self.entries.len() >= MAX_ENTRIES {
             // A consumer that is this far behind cannot follow anyway: one mark replaces all entries.
-            let lost = std::mem::take(&mut self.entries).iter().map(missing).sum();
+            let lost = std::mem::take(&mut self.entries).iter().map(entry_bytes).sum();
             self.lost_bytes += self.bytes as u64;
             self.bytes = 0;
-            self.entries.push_back(Incoming::Lost { bytes: lost });
+            self.entries.push_back(ChannelEvent::Lost { bytes: lost });
         }
         self.entries.push_back(incoming);
     }
@@ -110,28 +110,30 @@ impl State {
             let more = bytes.len() as u64;
             self.lost_bytes += more;
             match self.entries.back_mut() {
-                Some(Incoming::Lost { bytes }) => *bytes += more,
-                _ => self.put(Incoming::Lost { bytes: more }),
+                Some(ChannelEvent::Lost { bytes }) => *bytes += more,
+                _ => self.put(ChannelEvent::Lost { bytes: more }),
             }
             return;
         }
         self.bytes += bytes.len();
         match self.entries.back_mut() {
-            Some(Incoming::Data(last)) if last.len() + bytes.len() <= GATHERED_BYTES => last.extend_from_slice(bytes),
+            Some(ChannelEvent::Data(last)) if last.len() + bytes.len() <= MAX_COALESCED_BYTES => {
+                last.extend_from_slice(bytes)
+            }
             _ => {
                 self.bytes -= bytes.len();
-                self.put(Incoming::Data(Vec::new()));
+                self.put(ChannelEvent::Data(Vec::new()));
                 self.bytes += bytes.len();
-                if let Some(Incoming::Data(last)) = self.entries.back_mut() {
+                if let Some(ChannelEvent::Data(last)) = self.entries.back_mut() {
                     last.extend_from_slice(bytes);
                 }
             }
         }
     }
 
-    fn take(&mut self) -> Option<Incoming> {
+    fn take(&mut self) -> Option<ChannelEvent> {
         let incoming = self.entries.pop_front()?;
-        if let Incoming::Data(bytes) = &incoming {
+        if let ChannelEvent::Data(bytes) = &incoming {
             self.bytes -= bytes.len();
         }
         Some(incoming)
@@ -139,11 +141,11 @@ impl State {
 }
 
 /// The number of bytes that are lost when this entry is dropped.
-fn missing(incoming: &Incoming) -> u64 {
+fn entry_bytes(incoming: &ChannelEvent) -> u64 {
     match incoming {
-        Incoming::Data(bytes) => bytes.len() as u64,
-        Incoming::Lost { bytes } => *bytes,
-        Incoming::Connected | Incoming::Disconnected => 0,
+        ChannelEvent::Data(bytes) => bytes.len() as u64,
+        ChannelEvent::Lost { bytes } => *bytes,
+        ChannelEvent::Connected | ChannelEvent::Disconnected => 0,
     }
 }
 
@@ -151,7 +153,7 @@ fn missing(incoming: &Incoming) -> u64 {
 mod tests {
     use super::*;
 
-    async fn taken(inbox: &Inbox) -> Vec<Incoming> {
+    async fn taken(inbox: &Inbox) -> Vec<ChannelEvent> {
         inbox.close();
         let mut all = Vec::new();
         while let Some(incoming) = inbox.take().await {
@@ -163,16 +165,19 @@ mod tests {
     #[tokio::test]
     async fn what_does_not_fit_is_dropped_counted_and_marked_in_its_place() {
         let inbox = Inbox::new(10);
-        inbox.put(Incoming::Connected);
+        inbox.put(ChannelEvent::Connected);
         inbox.put_data(b"12345678");
         inbox.put_data(b"abc");
         inbox.put_data(b"def");
-        assert_eq!(inbox.take().await, Some(Incoming::Connected));
-        assert_eq!(inbox.take().await, Some(Incoming::Data(b"12345678".to_vec())));
+        assert_eq!(inbox.take().await, Some(ChannelEvent::Connected));
+        assert_eq!(inbox.take().await, Some(ChannelEvent::Data(b"12345678".to_vec())));
         inbox.put_data(b"later");
         assert_eq!(inbox.lost_bytes(), 6);
         let rest = taken(&inbox).await;
-        assert_eq!(rest, [Incoming::Lost { bytes: 6 }, Incoming::Data(b"later".to_vec())]);
+        assert_eq!(
+            rest,
+            [ChannelEvent::Lost { bytes: 6 }, ChannelEvent::Data(b"later".to_vec())]
+        );
     }
 
     #[tokio::test]
@@ -180,25 +185,25 @@ mod tests {
         let inbox = Inbox::new(100);
         inbox.put_data(b"ab");
         inbox.put_data(b"cd");
-        inbox.put(Incoming::Disconnected);
+        inbox.put(ChannelEvent::Disconnected);
         inbox.put_data(b"ef");
         let all = taken(&inbox).await;
-        let data = |bytes: &[u8]| Incoming::Data(bytes.to_vec());
-        assert_eq!(all, [data(b"abcd"), Incoming::Disconnected, data(b"ef")]);
+        let data = |bytes: &[u8]| ChannelEvent::Data(bytes.to_vec());
+        assert_eq!(all, [data(b"abcd"), ChannelEvent::Disconnected, data(b"ef")]);
     }
 
     #[tokio::test]
     async fn a_storm_of_connections_takes_no_more_than_its_bound() {
         let inbox = Inbox::new(1_000_000);
         for _ in 0..10 * MAX_ENTRIES {
-            inbox.put(Incoming::Connected);
+            inbox.put(ChannelEvent::Connected);
             inbox.put_data(b"x");
-            inbox.put(Incoming::Disconnected);
+            inbox.put(ChannelEvent::Disconnected);
         }
         let all = taken(&inbox).await;
         assert!(all.len() <= MAX_ENTRIES, "{}", all.len());
-        let kept = all.iter().map(missing).sum::<u64>();
+        let kept = all.iter().map(entry_bytes).sum::<u64>();
         assert_eq!(kept, 10 * MAX_ENTRIES as u64, "bytes vanished without a mark");
-        assert_eq!(all.last(), Some(&Incoming::Disconnected));
+        assert_eq!(all.last(), Some(&ChannelEvent::Disconnected));
     }
 }

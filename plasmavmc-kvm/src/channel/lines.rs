@@ -11,7 +11,7 @@ pub struct LineTooLong {
 
 /// Takes bytes as they arrive, and returns whole lines.
 #[derive(Debug)]
-pub(crate) struct Lines {
+pub(crate) struct LineBuffer {
     buffer: Vec<u8>,
     /// Where the first unread line begins.
     start: usize,
@@ -21,9 +21,9 @@ pub(crate) struct Lines {
 }
 
 /// The capacity that an idle buffer may keep. One big reply must not occupy memory permanently.
-const KEPT_CAPACITY: usize = 64 * 1024;
+const MAX_IDLE_CAPACITY: usize = 64 * 1024;
 
-impl Lines {
+impl LineBuffer {
     pub fn new(limit: usize) -> Self {
         Self {
             buffer: Vec::new(),
@@ -40,8 +40,8 @@ impl Lines {
             self.scanned -= self.start;
             self.start = 0;
         }
-        if self.buffer.is_empty() && self.buffer.capacity() > KEPT_CAPACITY {
-            self.buffer.shrink_to(KEPT_CAPACITY);
+        if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_CAPACITY {
+            self.buffer.shrink_to(MAX_IDLE_CAPACITY);
         }
         self.buffer.extend_from_slice(bytes);
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     fn cut(pieces: &[&[u8]], limit: usize) -> Result<Vec<Vec<u8>>, LineTooLong> {
-        let mut lines = Lines::new(limit);
+        let mut lines = LineBuffer::new(limit);
         let mut found = Vec::new();
         for piece in pieces {
             lines.push(piece);

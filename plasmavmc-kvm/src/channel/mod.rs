@@ -16,7 +16,7 @@
 //!
 //! **The reader always drains.** If the host does not read a port, the port fills up and the guest's writer blocks.
 //! Data that the consumer does not take in time is dropped, counted, and marked where it is missing
-//! ([`Incoming::Lost`]), so that a parser of frames can resynchronise.
+//! ([`ChannelEvent::Lost`]), so that a parser of frames can resynchronise.
 //!
 //! **One writer.** Frames are written whole and in order. A frame of which nothing was written by its deadline is
 //! withdrawn. A frame that was begun is finished, however late, because a partial frame would corrupt the stream.
@@ -31,10 +31,10 @@ mod port;
 pub(crate) mod socket;
 mod task;
 
-pub use console::{Console, Past, Watched, Watcher};
-pub use inbox::Incoming;
+pub use console::{Console, ConsoleChunk, ConsoleWatcher, HistoryLoader};
+pub use inbox::ChannelEvent;
+pub(crate) use lines::LineBuffer;
 pub use lines::LineTooLong;
-pub(crate) use lines::Lines;
 pub use port::{Channel, ChannelOptions, ChannelSender, ChannelState, SendError};
 pub use socket::{SocketError, SocketOwner};
-pub(crate) use task::passed;
+pub(crate) use task::wait_for_deadline;

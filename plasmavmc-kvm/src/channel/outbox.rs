@@ -5,7 +5,7 @@ use std::time::Instant;
 
 /// The outcome of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum SendOutcome {
     Written,
     /// Nothing of it was written by its deadline.
     NotSent,
@@ -19,7 +19,7 @@ pub(super) enum Fate {
     },
 }
 
-struct Frame<T> {
+struct QueuedFrame<T> {
     bytes: Vec<u8>,
     written: usize,
     deadline: Instant,
@@ -29,7 +29,7 @@ struct Frame<T> {
 
 /// Frames in the order in which they are written.
 pub(super) struct Outbox<T> {
-    frames: VecDeque<Frame<T>>,
+    frames: VecDeque<QueuedFrame<T>>,
 }
 
 const MAX_FRAMES: usize = 64;
@@ -41,12 +41,12 @@ impl<T> Outbox<T> {
         }
     }
 
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         self.frames.len() < MAX_FRAMES
     }
 
     pub fn push(&mut self, bytes: Vec<u8>, deadline: Instant, token: T) {
-        self.frames.push_back(Frame {
+        self.frames.push_back(QueuedFrame {
             bytes,
             written: 0,
             deadline,
@@ -60,12 +60,12 @@ impl<T> Outbox<T> {
     }
 
     /// Records that `count` bytes of `next` were written.
-    pub fn written(&mut self, count: usize, fates: &mut Vec<(T, Fate)>) {
+    pub fn written(&mut self, count: usize, outcomes: &mut Vec<(T, SendOutcome)>) {
         let Some(frame) = self.frames.front_mut() else { return };
         frame.written += count;
         if frame.written >= frame.bytes.len() {
             let done = self.frames.pop_front().and_then(|frame| frame.token);
-            fates.extend(done.map(|token| (token, Fate::Written)));
+            outcomes.extend(done.map(|token| (token, SendOutcome::Written)));
         }
     }
 
@@ -74,25 +74,25 @@ impl<T> Outbox<T> {
         waiting.map(|frame| frame.deadline).min()
     }
 
-    pub fn expire(&mut self, now: Instant, fates: &mut Vec<(T, Fate)>) {
+    pub fn expire(&mut self, now: Instant, outcomes: &mut Vec<(T, SendOutcome)>) {
         self.frames.retain_mut(|frame| {
             if frame.deadline > now {
                 return true;
             }
-            let fate = match frame.written {
-                0 => Fate::NotSent,
-                written => Fate::Unfinished { written },
+            let outcome = match frame.written {
+                0 => SendOutcome::NotSent,
+                written => SendOutcome::Unfinished { written },
             };
-            fates.extend(frame.token.take().map(|token| (token, fate)));
+            outcomes.extend(frame.token.take().map(|token| (token, outcome)));
             frame.written > 0
         });
     }
 
     /// The session ended: none of these frames may go to the next session.
-    pub fn disconnect(&mut self, fates: &mut Vec<(T, Fate)>) {
+    pub fn disconnect(&mut self, outcomes: &mut Vec<(T, SendOutcome)>) {
         for frame in self.frames.drain(..) {
-            let fate = Fate::Disconnected { written: frame.written };
-            fates.extend(frame.token.map(|token| (token, fate)));
+            let outcome = SendOutcome::Disconnected { written: frame.written };
+            outcomes.extend(frame.token.map(|token| (token, outcome)));
         }
     }
 }
@@ -107,21 +107,24 @@ mod tests {
     fn a_frame_that_was_begun_is_finished_and_one_that_was_not_is_taken_back() {
         let start = Instant::now();
         let mut outbox = Outbox::new();
-        let mut fates = Vec::new();
+        let mut outcomes = Vec::new();
         outbox.push(b"first".to_vec(), start, 1);
         outbox.push(b"second".to_vec(), start, 2);
         outbox.push(b"third".to_vec(), start + Duration::from_secs(1), 3);
-        outbox.written(2, &mut fates);
-        outbox.expire(start, &mut fates);
-        assert_eq!(fates, [(1, Fate::Unfinished { written: 2 }), (2, Fate::NotSent)]);
+        outbox.written(2, &mut outcomes);
+        outbox.expire(start, &mut outcomes);
+        assert_eq!(
+            outcomes,
+            [(1, SendOutcome::Unfinished { written: 2 }), (2, SendOutcome::NotSent)]
+        );
         assert_eq!(outbox.next_deadline(), Some(start + Duration::from_secs(1)));
 
-        fates.clear();
+        outcomes.clear();
         assert_eq!(outbox.next(), Some(&b"rst"[..]));
-        outbox.written(3, &mut fates);
+        outbox.written(3, &mut outcomes);
         assert_eq!(outbox.next(), Some(&b"third"[..]));
-        outbox.written(5, &mut fates);
-        assert_eq!(fates, [(3, Fate::Written)], "its fate was told before");
+        outbox.written(5, &mut outcomes);
+        assert_eq!(outcomes, [(3, SendOutcome::Written)], "its fate was told before");
         assert_eq!(outbox.next(), None);
     }
 
@@ -129,13 +132,13 @@ mod tests {
     fn nothing_goes_over_into_the_next_session() {
         let start = Instant::now();
         let mut outbox = Outbox::new();
-        let mut fates = Vec::new();
+        let mut outcomes = Vec::new();
         outbox.push(b"first".to_vec(), start, 1);
         outbox.push(b"second".to_vec(), start, 2);
-        outbox.written(1, &mut fates);
-        outbox.disconnect(&mut fates);
-        let gone = |written| Fate::Disconnected { written };
-        assert_eq!(fates, [(1, gone(1)), (2, gone(0))]);
+        outbox.written(1, &mut outcomes);
+        outbox.disconnect(&mut outcomes);
+        let gone = |written| SendOutcome::Disconnected { written };
+        assert_eq!(outcomes, [(1, gone(1)), (2, gone(0))]);
         assert_eq!(outbox.next(), None);
     }
 }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::inbox::{Inbox, Incoming};
-use super::outbox::Fate;
+use super::inbox::{ChannelEvent, Inbox};
+use super::outbox::SendOutcome;
 use super::socket::{Listener, SocketError, SocketOwner};
-use super::task::{Order, Task};
+use super::task::{ChannelCommand, ChannelTask};
 
 /// The number of orders that may wait for the task.
-const QUEUE: usize = 32;
+const QUEUE_CAPACITY: usize = 32;
 /// The longest frame that is sent.
 const MAX_FRAME_BYTES: usize = 8 * 1024 * 1024;
 
@@ -69,7 +69,7 @@ pub enum SendError {
 
 impl SendError {
     /// Whether QEMU has received a part of the frame.
-    pub fn was_begun(&self) -> bool {
+    pub fn is_partially_sent(&self) -> bool {
         match self {
             Self::Unfinished { .. } => true,
             Self::Disconnected { written, .. } => *written > 0,
@@ -94,14 +94,14 @@ impl Channel {
     pub fn listen(path: &Path, options: ChannelOptions) -> Result<Self, SocketError> {
         let listener = Listener::bind(path, options.owner)?;
         let inbox = Arc::new(Inbox::new(options.inbox_bytes));
-        let (orders, taken) = mpsc::channel(QUEUE);
+        let (commands, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (publish, state) = watch::channel(ChannelState::default());
         let (alive, released) = oneshot::channel();
-        let task = Task::new(listener, Arc::clone(&inbox), taken, publish);
+        let task = ChannelTask::new(listener, Arc::clone(&inbox), receiver, publish);
         Ok(Self {
             inbox,
             sender: ChannelSender {
-                orders,
+                commands,
                 path: path.into(),
             },
             state,
@@ -111,7 +111,7 @@ impl Channel {
     }
 
     /// The next entry; `None` once the channel has ended. Cancel-safe.
-    pub async fn receive(&mut self) -> Option<Incoming> {
+    pub async fn receive(&mut self) -> Option<ChannelEvent> {
         self.inbox.take().await
     }
 
@@ -141,13 +141,13 @@ impl Channel {
 /// Writes frames into a channel.
 #[derive(Debug, Clone)]
 pub struct ChannelSender {
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<ChannelCommand>,
     path: Arc<Path>,
 }
 
 impl ChannelSender {
     /// Writes a whole frame, after all earlier ones. Fails at once if QEMU is not connected.
-    pub async fn send(&self, frame: Vec<u8>, within: Duration) -> Result<(), SendError> {
+    pub async fn send(&self, frame: Vec<u8>, timeout: Duration) -> Result<(), SendError> {
         let path = || self.path.to_path_buf();
         if frame.len() > MAX_FRAME_BYTES {
             return Err(SendError::TooLong {
@@ -155,14 +155,14 @@ impl ChannelSender {
                 limit: MAX_FRAME_BYTES,
             });
         }
-        let deadline = Instant::now() + within;
-        let (fate, told) = oneshot::channel();
-        let order = Order::Send { frame, deadline, fate };
-        match tokio::time::timeout_at(deadline.into(), self.orders.send(order)).await {
+        let deadline = Instant::now() + timeout;
+        let (reply, outcome) = oneshot::channel();
+        let command = ChannelCommand::Send { frame, deadline, reply };
+        match tokio::time::timeout_at(deadline.into(), self.commands.send(command)).await {
             Err(_) => {
                 return Err(SendError::NotSent {
                     path: path(),
-                    after: within,
+                    after: timeout,
                 });
             }
             Ok(Err(_)) => return Err(SendError::Closed { path: path() }),
@@ -170,15 +170,15 @@ impl ChannelSender {
         }
         // The task enforces the deadline, because only the task knows how much was written.
         let path = path();
-        match told.await {
-            Ok(Some(Fate::Written)) => Ok(()),
-            Ok(Some(Fate::NotSent)) => Err(SendError::NotSent { path, after: within }),
-            Ok(Some(Fate::Unfinished { written })) => Err(SendError::Unfinished {
+        match outcome.await {
+            Ok(Some(SendOutcome::Written)) => Ok(()),
+            Ok(Some(SendOutcome::NotSent)) => Err(SendError::NotSent { path, after: timeout }),
+            Ok(Some(SendOutcome::Unfinished { written })) => Err(SendError::Unfinished {
                 path,
                 written,
-                after: within,
+                after: timeout,
             }),
-            Ok(Some(Fate::Disconnected { written })) => Err(SendError::Disconnected { path, written }),
+            Ok(Some(SendOutcome::Disconnected { written })) => Err(SendError::Disconnected { path, written }),
             Ok(None) => Err(SendError::NotConnected { path }),
             Err(_) => Err(SendError::Closed { path }),
         }
@@ -187,6 +187,6 @@ impl ChannelSender {
     /// Ends the session. QEMU then reconnects.
     pub async fn disconnect(&self) {
         // A closed channel has no session either.
-        let _ = self.orders.send(Order::Disconnect).await;
+        let _ = self.commands.send(ChannelCommand::Disconnect).await;
     }
 }

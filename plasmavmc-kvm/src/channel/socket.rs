@@ -58,13 +58,13 @@ pub struct SocketOwner {
 }
 
 /// A path that fits into a socket address, as long as this value exists.
-struct Reachable {
+struct ShortAddress {
     address: SocketAddrUnix,
     /// The directory that the address of a long path refers to.
     _directory: Option<OwnedFd>,
 }
 
-fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> SocketError {
+fn socket_error(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> SocketError {
     move |source| match source.kind() {
         io::ErrorKind::NotFound => SocketError::Missing { path: path.to_owned() },
         io::ErrorKind::ConnectionRefused => SocketError::Refused { path: path.to_owned() },
@@ -77,11 +77,11 @@ fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> Socket
     }
 }
 
-fn reach(path: &Path, action: &'static str) -> Result<Reachable, SocketError> {
+fn short_address(path: &Path, action: &'static str) -> Result<ShortAddress, SocketError> {
     let address = |path: &Path| SocketAddrUnix::new(path).map_err(io::Error::from);
     if path.as_os_str().len() <= ADDRESS_BYTES {
-        return Ok(Reachable {
-            address: address(path).map_err(failed(path, action))?,
+        return Ok(ShortAddress {
+            address: address(path).map_err(socket_error(path, action))?,
             _directory: None,
         });
     }
@@ -92,7 +92,7 @@ fn reach(path: &Path, action: &'static str) -> Result<Reachable, SocketError> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = rustix::fs::open(parent, flags, Mode::empty())
         .map_err(io::Error::from)
-        .map_err(failed(path, action))?;
+        .map_err(socket_error(path, action))?;
     let prefix = format!("/proc/self/fd/{}", directory.as_raw_fd());
     let short = Path::new(&prefix).join(name);
     if short.as_os_str().len() > ADDRESS_BYTES {
@@ -101,8 +101,8 @@ fn reach(path: &Path, action: &'static str) -> Result<Reachable, SocketError> {
             limit: ADDRESS_BYTES - prefix.len() - 1,
         });
     }
-    Ok(Reachable {
-        address: address(&short).map_err(failed(path, action))?,
+    Ok(ShortAddress {
+        address: address(&short).map_err(socket_error(path, action))?,
         _directory: Some(directory),
     })
 }
@@ -111,18 +111,18 @@ fn new_socket(path: &Path, action: &'static str) -> Result<OwnedFd, SocketError>
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
         .map_err(io::Error::from)
-        .map_err(failed(path, action))
+        .map_err(socket_error(path, action))
 }
 
 /// Connects without waiting: if the peer's queue is full, the error is `NotAccepting`.
 pub(crate) fn connect(path: &Path) -> Result<UnixStream, SocketError> {
     const ACTION: &str = "connect to";
-    let reachable = reach(path, ACTION)?;
+    let reachable = short_address(path, ACTION)?;
     let socket = new_socket(path, ACTION)?;
     rustix::net::connect(&socket, &reachable.address)
         .map_err(io::Error::from)
-        .map_err(failed(path, ACTION))?;
-    UnixStream::from_std(socket.into()).map_err(failed(path, ACTION))
+        .map_err(socket_error(path, ACTION))?;
+    UnixStream::from_std(socket.into()).map_err(socket_error(path, ACTION))
 }
 
 /// A listener and its socket file. Dropping it removes the file, unless another socket has replaced it.
@@ -142,30 +142,32 @@ impl Listener {
             .file_name()
             .ok_or_else(|| SocketError::NoName { path: path.to_owned() })?;
         match std::fs::symlink_metadata(path) {
-            Ok(there) if !there.file_type().is_socket() => {
+            Ok(metadata) if !metadata.file_type().is_socket() => {
                 return Err(SocketError::NotASocket { path: path.to_owned() });
             }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(path, ACTION)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(socket_error(path, ACTION)(error)),
             _ => {}
         }
         let mut new_name = name.to_owned();
         new_name.push(".new");
         let new_path = path.with_file_name(new_name);
         match std::fs::remove_file(&new_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(&new_path, ACTION)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(socket_error(&new_path, ACTION)(error));
+            }
             _ => {}
         }
-        let reachable = reach(&new_path, ACTION)?;
+        let reachable = short_address(&new_path, ACTION)?;
         let socket = new_socket(path, ACTION)?;
         rustix::net::bind(&socket, &reachable.address)
             .map_err(io::Error::from)
-            .map_err(failed(path, ACTION))?;
-        let offered = offer(socket, &new_path, path, owner);
+            .map_err(socket_error(path, ACTION))?;
+        let offered = listen_and_rename(socket, &new_path, path, owner);
         if offered.is_err() {
             // The first error is the one to report.
             let _ = std::fs::remove_file(&new_path);
         }
-        offered.map_err(failed(path, ACTION))
+        offered.map_err(socket_error(path, ACTION))
     }
 
     pub async fn accept(&self) -> io::Result<UnixStream> {
@@ -178,25 +180,30 @@ impl Listener {
 }
 
 /// Turns a bound socket into a listener at its final path. No client can connect before `listen`.
-fn offer(socket: OwnedFd, new_path: &Path, path: &Path, owner: Option<SocketOwner>) -> io::Result<Listener> {
+fn listen_and_rename(
+    socket: OwnedFd,
+    new_path: &Path,
+    path: &Path,
+    owner: Option<SocketOwner>,
+) -> io::Result<Listener> {
     std::fs::set_permissions(new_path, std::fs::Permissions::from_mode(0o600))?;
     if let Some(SocketOwner { uid, gid }) = owner {
         std::os::unix::fs::chown(new_path, Some(uid), Some(gid))?;
     }
-    let there = std::fs::symlink_metadata(new_path)?;
+    let metadata = std::fs::symlink_metadata(new_path)?;
     rustix::net::listen(&socket, BACKLOG)?;
     let socket = UnixListener::from_std(socket.into())?;
     std::fs::rename(new_path, path)?;
     Ok(Listener {
         socket,
         path: path.to_owned(),
-        identity: (there.dev(), there.ino()),
+        identity: (metadata.dev(), metadata.ino()),
     })
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let ours = |there: std::fs::Metadata| (there.dev(), there.ino()) == self.identity;
+        let ours = |metadata: std::fs::Metadata| (metadata.dev(), metadata.ino()) == self.identity;
         if std::fs::symlink_metadata(&self.path).is_ok_and(ours) {
             // It is fine if the file is already gone.
             let _ = std::fs::remove_file(&self.path);

@@ -10,63 +10,63 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::inbox::{Inbox, Incoming};
-use super::outbox::{Fate, Outbox};
+use super::inbox::{ChannelEvent, Inbox};
+use super::outbox::{Outbox, SendOutcome};
 use super::port::ChannelState;
 use super::socket::Listener;
 
 const READ_BYTES: usize = 64 * 1024;
 /// The maximum number of consecutive reads before the task checks orders and deadlines again.
-const READS_PER_TURN: usize = 16;
+const MAX_CONSECUTIVE_READS: usize = 16;
 /// A process without free descriptors cannot accept; it must pause before it tries again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Orders from the channel's handles to the task.
-pub(super) enum Order {
+pub(super) enum ChannelCommand {
     Send {
         frame: Vec<u8>,
         deadline: Instant,
         /// Receives `None` if there is no session.
-        fate: oneshot::Sender<Option<Fate>>,
+        reply: oneshot::Sender<Option<SendOutcome>>,
     },
     Disconnect,
 }
 
-type Told = oneshot::Sender<Option<Fate>>;
+type OutcomeSender = oneshot::Sender<Option<SendOutcome>>;
 
-pub(super) struct Task {
+pub(super) struct ChannelTask {
     listener: Listener,
     inbox: Arc<Inbox>,
-    orders: mpsc::Receiver<Order>,
+    commands: mpsc::Receiver<ChannelCommand>,
     publish: watch::Sender<ChannelState>,
     session: Option<UnixStream>,
-    outbox: Outbox<Told>,
-    fates: Vec<(Told, Fate)>,
+    outbox: Outbox<OutcomeSender>,
+    outcomes: Vec<(OutcomeSender, SendOutcome)>,
     accept_after: Option<Instant>,
 }
 
 /// Whether a session's stream is still open.
 #[derive(PartialEq, Eq)]
-enum Stream {
+enum StreamState {
     Open,
     Ended,
 }
 
-impl Task {
+impl ChannelTask {
     pub fn new(
         listener: Listener,
         inbox: Arc<Inbox>,
-        orders: mpsc::Receiver<Order>,
+        commands: mpsc::Receiver<ChannelCommand>,
         publish: watch::Sender<ChannelState>,
     ) -> Self {
         Self {
             listener,
             inbox,
-            orders,
+            commands,
             publish,
             session: None,
             outbox: Outbox::new(),
-            fates: Vec::new(),
+            outcomes: Vec::new(),
             accept_after: None,
         }
     }
@@ -77,21 +77,21 @@ impl Task {
             let wants_to_write = self.outbox.next().is_some();
             tokio::select! {
                 _ = &mut released => break,
-                accepted = self.listener.accept(), if self.accept_after.is_none() => self.accepted(accepted),
-                () = passed(self.accept_after) => self.accept_after = None,
-                Some(order) = self.orders.recv() => self.obey(order),
-                ready = ready(self.session.as_ref(), wants_to_write) => self.serve(ready),
-                () = passed(deadline) => {}
+                accepted = self.listener.accept(), if self.accept_after.is_none() => self.handle_accept(accepted),
+                () = wait_for_deadline(self.accept_after) => self.accept_after = None,
+                Some(command) = self.commands.recv() => self.handle_command(command),
+                ready = ready(self.session.as_ref(), wants_to_write) => self.handle_io(ready),
+                () = wait_for_deadline(deadline) => {}
             }
-            self.outbox.expire(Instant::now(), &mut self.fates);
-            self.tell_fates();
+            self.outbox.expire(Instant::now(), &mut self.outcomes);
+            self.report_outcomes();
         }
         self.end_session();
-        self.tell_fates();
+        self.report_outcomes();
         self.inbox.close();
     }
 
-    fn accepted(&mut self, accepted: io::Result<UnixStream>) {
+    fn handle_accept(&mut self, accepted: io::Result<UnixStream>) {
         let stream = match accepted {
             Ok(stream) => stream,
             Err(error) => {
@@ -105,7 +105,7 @@ impl Task {
         self.end_session();
         let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
         self.session = Some(stream);
-        self.inbox.put(Incoming::Connected);
+        self.inbox.put(ChannelEvent::Connected);
         self.publish.send_modify(|state| {
             state.sessions += 1;
             state.connected = true;
@@ -113,31 +113,35 @@ impl Task {
         });
     }
 
-    fn obey(&mut self, order: Order) {
-        match order {
+    fn handle_command(&mut self, command: ChannelCommand) {
+        match command {
             // The queue is full because the guest does not read: the frame is not sent.
-            Order::Send { fate, .. } if !self.outbox.has_room() => self.fates.push((fate, Fate::NotSent)),
-            Order::Send { frame, deadline, fate } if self.session.is_some() => self.outbox.push(frame, deadline, fate),
-            Order::Send { fate, .. } => {
-                // The sender may have stopped waiting.
-                let _ = fate.send(None);
+            ChannelCommand::Send { reply, .. } if !self.outbox.has_space() => {
+                self.outcomes.push((reply, SendOutcome::NotSent))
             }
-            Order::Disconnect => self.end_session(),
+            ChannelCommand::Send { frame, deadline, reply } if self.session.is_some() => {
+                self.outbox.push(frame, deadline, reply)
+            }
+            ChannelCommand::Send { reply, .. } => {
+                // The sender may have stopped waiting.
+                let _ = reply.send(None);
+            }
+            ChannelCommand::Disconnect => self.end_session(),
         }
     }
 
-    fn serve(&mut self, ready: io::Result<tokio::io::Ready>) {
+    fn handle_io(&mut self, ready: io::Result<tokio::io::Ready>) {
         let ended = match ready {
             Ok(ready) => {
                 let read = if ready.is_readable() {
                     self.drain()
                 } else {
-                    Stream::Open
+                    StreamState::Open
                 };
                 if ready.is_writable() {
                     self.write();
                 }
-                read == Stream::Ended
+                read == StreamState::Ended
             }
             Err(_) => true,
         };
@@ -147,22 +151,22 @@ impl Task {
     }
 
     /// Reads the available data, up to the limit of one turn.
-    fn drain(&mut self) -> Stream {
+    fn drain(&mut self) -> StreamState {
         let Some(session) = &self.session else {
-            return Stream::Open;
+            return StreamState::Open;
         };
         // Allocated for each call, because hundreds of idle channels would otherwise keep one buffer each.
         let mut buffer = vec![0; READ_BYTES];
-        for _ in 0..READS_PER_TURN {
+        for _ in 0..MAX_CONSECUTIVE_READS {
             match session.try_read(&mut buffer) {
-                Ok(0) => return Stream::Ended,
+                Ok(0) => return StreamState::Ended,
                 Ok(count) => self.inbox.put_data(&buffer[..count]),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Stream::Open,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return StreamState::Open,
                 // After any error the connection has ended, and QEMU opens a new one.
-                Err(_) => return Stream::Ended,
+                Err(_) => return StreamState::Ended,
             }
         }
-        Stream::Open
+        StreamState::Open
     }
 
     /// Writes as much as the socket accepts. The end of the session is detected by reading, after the last received
@@ -171,7 +175,7 @@ impl Task {
         let Some(session) = &self.session else { return };
         while let Some(bytes) = self.outbox.next() {
             match session.try_write(bytes) {
-                Ok(count) => self.outbox.written(count, &mut self.fates),
+                Ok(count) => self.outbox.written(count, &mut self.outcomes),
                 Err(_) => return,
             }
         }
@@ -181,18 +185,18 @@ impl Task {
         if self.session.take().is_none() {
             return;
         }
-        self.outbox.disconnect(&mut self.fates);
-        self.inbox.put(Incoming::Disconnected);
+        self.outbox.disconnect(&mut self.outcomes);
+        self.inbox.put(ChannelEvent::Disconnected);
         self.publish.send_modify(|state| {
             state.connected = false;
             state.peer_pid = None;
         });
     }
 
-    fn tell_fates(&mut self) {
-        for (told, fate) in self.fates.drain(..) {
+    fn report_outcomes(&mut self) {
+        for (reply, fate) in self.outcomes.drain(..) {
             // The sender may have stopped waiting.
-            let _ = told.send(Some(fate));
+            let _ = reply.send(Some(fate));
         }
     }
 }
@@ -210,7 +214,7 @@ async fn ready(session: Option<&UnixStream>, wants_to_write: bool) -> io::Result
 }
 
 /// Returns at the deadline; never returns without one.
-pub async fn passed(deadline: Option<Instant>) {
+pub async fn wait_for_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => std::future::pending().await,

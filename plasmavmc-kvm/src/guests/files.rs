@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
-use super::{SCRIPT_WITHIN, run_script};
-use crate::qga::{Agent, ExecEnd, OpenFile, QgaError};
+use super::{SCRIPT_TIMEOUT, run_script};
+use crate::qga::{ExecExit, OpenFile, QgaClient, QgaError};
 
-const FILE: &str = include_str!("file.sh");
+const FILE_SCRIPT: &str = include_str!("file.sh");
 /// The guest may have to write a large file to its disk first.
-const KEPT_WITHIN: Duration = Duration::from_secs(60);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// For one part of a file.
-const PART_WITHIN: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a file was not copied.
 #[derive(Debug, thiserror::Error)]
-pub enum FileError {
-    #[error("cannot access {path:?} in the guest: {why}")]
-    Refused { path: String, why: String },
+pub enum GuestFileError {
+    #[error("cannot access {path:?} in the guest: {reason}")]
+    Refused { path: String, reason: String },
     #[error(transparent)]
     Agent(#[from] QgaError),
 }
 
 /// A regular file in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Found {
+pub struct GuestFileInfo {
     /// The permissions, as for `chmod`.
     pub mode: u32,
     pub bytes: u64,
@@ -30,10 +30,10 @@ pub struct Found {
 
 /// Looks at a file before it is read. The agent would wait for a pipe, a device or the kernel, and answer nobody
 /// else.
-pub async fn look(agent: &Agent, path: &str) -> Result<Found, FileError> {
-    let said = step(agent, FILE, path, &["look", path], SCRIPT_WITHIN).await?;
-    let found = said.trim().split_once(' ').and_then(|(mode, bytes)| {
-        Some(Found {
+pub async fn stat(agent: &QgaClient, path: &str) -> Result<GuestFileInfo, GuestFileError> {
+    let output = run_step(agent, FILE_SCRIPT, path, &["look", path], SCRIPT_TIMEOUT).await?;
+    let found = output.trim().split_once(' ').and_then(|(mode, bytes)| {
+        Some(GuestFileInfo {
             mode: u32::from_str_radix(mode, 8).ok()?,
             bytes: bytes.parse().ok()?,
         })
@@ -43,21 +43,21 @@ pub async fn look(agent: &Agent, path: &str) -> Result<Found, FileError> {
 
 /// A file that is being written, under another name in the same directory. End it with `keep` or `discard`.
 #[derive(Debug)]
-pub struct NewFile<'a> {
-    agent: &'a Agent,
+pub struct GuestFileWriter<'a> {
+    agent: &'a QgaClient,
     file: OpenFile<'a>,
     partial: String,
     path: String,
 }
 
-impl<'a> NewFile<'a> {
-    pub async fn begin(agent: &'a Agent, path: &str) -> Result<Self, FileError> {
-        let said = step(agent, FILE, path, &["begin", path], SCRIPT_WITHIN).await?;
-        let (partial, path) = said
+impl<'a> GuestFileWriter<'a> {
+    pub async fn begin(agent: &'a QgaClient, path: &str) -> Result<Self, GuestFileError> {
+        let output = run_step(agent, FILE_SCRIPT, path, &["begin", path], SCRIPT_TIMEOUT).await?;
+        let (partial, path) = output
             .trim_end()
             .split_once('\n')
             .ok_or_else(|| refused(path, "cannot create a temporary file in its directory"))?;
-        match OpenFile::open(agent, partial, "w", PART_WITHIN).await {
+        match OpenFile::open(agent, partial, "w", CHUNK_TIMEOUT).await {
             Ok(file) => Ok(Self {
                 agent,
                 file,
@@ -65,33 +65,40 @@ impl<'a> NewFile<'a> {
                 path: path.to_owned(),
             }),
             Err(error) => {
-                forget(agent, partial).await;
+                remove_partial(agent, partial).await;
                 Err(error.into())
             }
         }
     }
 
-    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
-        Ok(self.file.write(bytes, PART_WITHIN).await?)
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), GuestFileError> {
+        Ok(self.file.write(bytes, CHUNK_TIMEOUT).await?)
     }
 
     /// Gives the file its name, and replaces an older one. `mode` 0: the permissions of the older one, or 0644.
-    pub async fn keep(self, mode: u32) -> Result<(), FileError> {
+    pub async fn commit(self, mode: u32) -> Result<(), GuestFileError> {
         let Self {
             agent,
             file,
             partial,
             path,
         } = self;
-        let kept = async {
-            file.finish(PART_WITHIN).await?;
+        let committed = async {
+            file.finish(CHUNK_TIMEOUT).await?;
             let mode = format!("{mode:o}");
-            step(agent, FILE, &path, &["keep", &partial, &path, &mode], KEPT_WITHIN).await
+            run_step(
+                agent,
+                FILE_SCRIPT,
+                &path,
+                &["keep", &partial, &path, &mode],
+                COMMIT_TIMEOUT,
+            )
+            .await
         };
-        match kept.await {
+        match committed.await {
             Ok(_) => Ok(()),
             Err(error) => {
-                forget(agent, &partial).await;
+                remove_partial(agent, &partial).await;
                 Err(error)
             }
         }
@@ -100,37 +107,37 @@ impl<'a> NewFile<'a> {
     pub async fn discard(self) {
         // An error means that the guest closes the file later, which does not matter.
         let _ = self.file.close().await;
-        forget(self.agent, &self.partial).await;
+        remove_partial(self.agent, &self.partial).await;
     }
 }
 
-async fn forget(agent: &Agent, partial: &str) {
-    if let Err(error) = step(agent, FILE, partial, &["drop", partial], SCRIPT_WITHIN).await {
+async fn remove_partial(agent: &QgaClient, partial: &str) {
+    if let Err(error) = run_step(agent, FILE_SCRIPT, partial, &["drop", partial], SCRIPT_TIMEOUT).await {
         tracing::warn!(partial, %error, "failed to remove a partial file in the guest");
     }
 }
 
-fn refused(path: &str, why: &str) -> FileError {
-    FileError::Refused {
+fn refused(path: &str, reason: &str) -> GuestFileError {
+    GuestFileError::Refused {
         path: path.to_owned(),
-        why: why.to_owned(),
+        reason: reason.to_owned(),
     }
 }
 
 /// Takes a step of a script about the file at `path`, and returns what it prints.
-pub(super) async fn step(
-    agent: &Agent,
+pub(super) async fn run_step(
+    agent: &QgaClient,
     script: &str,
     path: &str,
     arguments: &[&str],
-    within: Duration,
-) -> Result<String, FileError> {
-    let outcome = run_script(agent, script, arguments, within).await?;
-    if outcome.end == ExecEnd::Exited(0) {
+    timeout: Duration,
+) -> Result<String, GuestFileError> {
+    let outcome = run_script(agent, script, arguments, timeout).await?;
+    if outcome.end == ExecExit::Exited(0) {
         return Ok(String::from_utf8_lossy(&outcome.stdout.bytes).into_owned());
     }
-    let said = String::from_utf8_lossy(&outcome.stderr.bytes);
-    let last = said.lines().rfind(|line| !line.trim().is_empty());
+    let output = String::from_utf8_lossy(&outcome.stderr.bytes);
+    let last = output.lines().rfind(|line| !line.trim().is_empty());
     Err(refused(path, last.unwrap_or("unknown error")))
 }
 
@@ -153,11 +160,13 @@ mod tests {
             ("/dev/null", "not a regular file"),
             ("/proc", "a directory"),
         ] {
-            let looked = Command::new("/bin/sh").args(["-c", FILE, "sh", "look", path]).output();
+            let looked = Command::new("/bin/sh")
+                .args(["-c", FILE_SCRIPT, "sh", "look", path])
+                .output();
             let looked = looked.unwrap();
-            let said = String::from_utf8_lossy(&looked.stderr);
-            assert_eq!(looked.status.success(), refusal.is_empty(), "{path}: {said}");
-            assert!(said.contains(refusal), "{path}: {said}");
+            let output = String::from_utf8_lossy(&looked.stderr);
+            assert_eq!(looked.status.success(), refusal.is_empty(), "{path}: {output}");
+            assert!(output.contains(refusal), "{path}: {output}");
         }
     }
 }

@@ -16,34 +16,34 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::files::{FileError, NewFile, step};
-use super::judge::Said;
+use super::diagnose::ScriptOutput;
+use super::files::{GuestFileError, GuestFileWriter, run_step};
 use crate::machine::Machine;
 use crate::qga::QgaError;
 
-const STEPS: &str = include_str!("install.sh");
+const INSTALL_SCRIPT: &str = include_str!("install.sh");
 const UNIT: &str = include_str!("plasmavmc-agent.service");
 /// The script moves the program from here. What an interrupted copy leaves in this directory ends with the boot.
-const SENT: &str = "/run/plasmavmc-agent";
+const UPLOAD_PATH: &str = "/run/plasmavmc-agent";
 const PROGRAM: &str = "/usr/local/sbin/plasmavmc-agent";
 /// Small, so that other commands for the guest agent wait only briefly.
-const PIECE_BYTES: usize = 48 * 1024;
+const CHUNK_BYTES: usize = 48 * 1024;
 /// systemd reads all its files again, which takes a guest without KVM many seconds.
-const STEP_WITHIN: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Three times the interval of reports.
-const REPORTS_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const DECLINED: Installed = Installed::Skipped("the service is masked or disabled in the guest");
-const NO_SYSTEMD: Installed = Installed::Skipped(
+const SERVICE_DISABLED: InstallOutcome = InstallOutcome::Skipped("the service is masked or disabled in the guest");
+const NO_SYSTEMD: InstallOutcome = InstallOutcome::Skipped(
     "the guest has no systemd. Copy /usr/share/plasmavmc/guest/plasmavmc-agent from a host and \
      run it in the guest",
 );
-const NO_PROGRAMS: Installed = Installed::Skipped("the QEMU guest agent is not allowed to run programs");
+const EXEC_BLOCKED: InstallOutcome = InstallOutcome::Skipped("the QEMU guest agent is not allowed to run programs");
 
 /// What an installation has done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Installed {
+pub enum InstallOutcome {
     /// The guest had no agent.
     New,
     /// The guest had another program.
@@ -51,19 +51,19 @@ pub enum Installed {
     /// The guest had this program, but it did not report.
     Restarted,
     /// The guest has this program, and it reports.
-    Already,
+    UpToDate,
     /// Nothing was changed, for this reason.
     Skipped(&'static str),
 }
 
-impl Installed {
+impl InstallOutcome {
     /// What was changed in the guest, if anything.
-    pub fn sentence(self) -> Option<&'static str> {
+    pub fn message(self) -> Option<&'static str> {
         match self {
             Self::New => Some("plasmavmc-agent is installed and reports guest resource usage"),
             Self::Replaced => Some("plasmavmc-agent was replaced with the host's version"),
             Self::Restarted => Some("plasmavmc-agent was restarted"),
-            Self::Already | Self::Skipped(_) => None,
+            Self::UpToDate | Self::Skipped(_) => None,
         }
     }
 }
@@ -73,85 +73,87 @@ pub enum InstallError {
     #[error("the host cannot read {}", path.display())]
     Program { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
-    Guest(#[from] FileError),
+    Guest(#[from] GuestFileError),
     #[error(
         "the agent did not report within {} s, so the installation was rolled back. For details, \
          run 'journalctl -u plasmavmc-agent' in the guest",
-        REPORTS_WITHIN.as_secs()
+        REPORT_TIMEOUT.as_secs()
     )]
-    Silent,
+    NoReport,
 }
 
 /// What an installation has to do, judged by what the guest says. `reports`: its agent has reported recently.
-fn needed(said: &Said, sha256: &str, reports: bool) -> Installed {
-    let is_declined = matches!(said.get("enabled"), "disabled" | "masked" | "masked-runtime");
-    match said.get("sha256") {
-        _ if said.get("init") != "systemd" => NO_SYSTEMD,
-        _ if is_declined => DECLINED,
-        "" => Installed::New,
-        other if other != sha256 => Installed::Replaced,
-        _ if reports => Installed::Already,
-        _ => Installed::Restarted,
+fn plan_install(output: &ScriptOutput, sha256: &str, reports: bool) -> InstallOutcome {
+    let is_declined = matches!(output.get("enabled"), "disabled" | "masked" | "masked-runtime");
+    match output.get("sha256") {
+        _ if output.get("init") != "systemd" => NO_SYSTEMD,
+        _ if is_declined => SERVICE_DISABLED,
+        "" => InstallOutcome::New,
+        other if other != sha256 => InstallOutcome::Replaced,
+        _ if reports => InstallOutcome::UpToDate,
+        _ => InstallOutcome::Restarted,
     }
 }
 
 /// Makes sure that the guest runs the program at `path` on this host. The caller runs one installation per guest at a
 /// time.
-pub async fn install(machine: &Machine, path: &Path) -> Result<Installed, InstallError> {
+pub async fn install(machine: &Machine, path: &Path) -> Result<InstallOutcome, InstallError> {
     let program = tokio::fs::read(path).await.map_err(|source| InstallError::Program {
         path: path.to_owned(),
         source,
     })?;
     let sha256 = format!("{:x}", Sha256::digest(&program));
-    let take = async |arguments: &[&str]| step(machine.agent(), STEPS, PROGRAM, arguments, STEP_WITHIN).await;
-    let said = match take(&["look"]).await {
-        Err(FileError::Agent(QgaError::Unsupported { .. })) => return Ok(NO_PROGRAMS),
-        said => Said::read(said?.as_bytes()),
+    let run =
+        async |arguments: &[&str]| run_step(machine.agent(), INSTALL_SCRIPT, PROGRAM, arguments, STEP_TIMEOUT).await;
+    let output = match run(&["look"]).await {
+        Err(GuestFileError::Agent(QgaError::Unsupported { .. })) => return Ok(EXEC_BLOCKED),
+        output => ScriptOutput::parse(output?.as_bytes()),
     };
-    let runs_it = said.get("sha256") == sha256 && said.get("enabled") == "enabled" && said.get("active") == "active";
+    let runs_it =
+        output.get("sha256") == sha256 && output.get("enabled") == "enabled" && output.get("active") == "active";
     // After a boot, or a restart of this server, the first report may still be on its way.
-    let reports = runs_it && reports_since(machine, None).await;
-    let needed = needed(&said, &sha256, reports);
+    let reports = runs_it && wait_for_report(machine, None).await;
+    let needed = plan_install(&output, &sha256, reports);
     match needed {
-        Installed::Skipped(_) => return Ok(needed),
-        Installed::Already => return Ok(take(&["keep"]).await.map(|_| needed)?),
-        Installed::Restarted => {}
-        Installed::New | Installed::Replaced => {
-            send(machine, &program).await?;
-            take(&["swap", &sha256]).await?;
+        InstallOutcome::Skipped(_) => return Ok(needed),
+        InstallOutcome::UpToDate => return Ok(run(&["keep"]).await.map(|_| needed)?),
+        InstallOutcome::Restarted => {}
+        InstallOutcome::New | InstallOutcome::Replaced => {
+            upload(machine, &program).await?;
+            run(&["swap", &sha256]).await?;
         }
     }
-    let started = take(&["start", UNIT]).await;
-    if started.is_ok() && reports_since(machine, Some(Instant::now())).await {
-        take(&["keep"]).await?;
+    let started = run(&["start", UNIT]).await;
+    if started.is_ok() && wait_for_report(machine, Some(Instant::now())).await {
+        run(&["keep"]).await?;
         return Ok(needed);
     }
-    take(&["undo", if needed == Installed::New { "remove" } else { "" }]).await?;
+    run(&["undo", if needed == InstallOutcome::New { "remove" } else { "" }]).await?;
     started?;
-    Err(InstallError::Silent)
+    Err(InstallError::NoReport)
 }
 
-async fn send(machine: &Machine, program: &[u8]) -> Result<(), FileError> {
-    let mut file = NewFile::begin(machine.agent(), SENT).await?;
-    for piece in program.chunks(PIECE_BYTES) {
+async fn upload(machine: &Machine, program: &[u8]) -> Result<(), GuestFileError> {
+    let mut file = GuestFileWriter::begin(machine.agent(), UPLOAD_PATH).await?;
+    for piece in program.chunks(CHUNK_BYTES) {
         if let Err(error) = file.write(piece).await {
             file.discard().await;
             return Err(error);
         }
     }
-    file.keep(0o755).await
+    file.commit(0o755).await
 }
 
 /// Waits for a report that arrives after `since`, or without it, for one that is recent.
-async fn reports_since(machine: &Machine, since: Option<Instant>) -> bool {
-    let deadline = Instant::now() + REPORTS_WITHIN;
+async fn wait_for_report(machine: &Machine, since: Option<Instant>) -> bool {
+    let deadline = Instant::now() + REPORT_TIMEOUT;
     while Instant::now() < deadline {
-        let oldest = since.map_or(REPORTS_WITHIN, |since| since.elapsed());
+        let oldest = since.map_or(REPORT_TIMEOUT, |since| since.elapsed());
         let latest = machine.channels().telemetry.latest();
         if latest.is_some_and(|latest| Duration::from_millis(latest.age_ms + 1) <= oldest) {
             return true;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     false
 }
@@ -162,20 +164,24 @@ mod tests {
 
     #[test]
     fn a_guest_gets_the_program_of_its_host_unless_its_owner_declines() {
-        use Installed::{Already, New, Replaced, Restarted};
-        for (said, reports, expected) in [
+        use InstallOutcome::{New, Replaced, Restarted, UpToDate};
+        for (output, reports, expected) in [
             ("", false, NO_SYSTEMD),
             ("init=systemd\nenabled=", false, New),
             ("init=systemd\nenabled=not-found", false, New),
-            ("init=systemd\nenabled=masked", false, DECLINED),
-            ("init=systemd\nenabled=disabled\nsha256=old", false, DECLINED),
+            ("init=systemd\nenabled=masked", false, SERVICE_DISABLED),
+            ("init=systemd\nenabled=disabled\nsha256=old", false, SERVICE_DISABLED),
             ("init=systemd\nenabled=enabled\nsha256=old", true, Replaced),
-            ("init=systemd\nenabled=enabled\nsha256=new", true, Already),
+            ("init=systemd\nenabled=enabled\nsha256=new", true, UpToDate),
             ("init=systemd\nenabled=enabled\nsha256=new", false, Restarted),
             // The installation was interrupted after the swap.
             ("init=systemd\nenabled=\nsha256=new", false, Restarted),
         ] {
-            assert_eq!(needed(&Said::read(said.as_bytes()), "new", reports), expected, "{said}");
+            assert_eq!(
+                plan_install(&ScriptOutput::parse(output.as_bytes()), "new", reports),
+                expected,
+                "{output}"
+            );
         }
     }
 }

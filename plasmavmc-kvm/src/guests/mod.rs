@@ -3,44 +3,44 @@
 //!
 //! One short script in the guest says all of it. `judge` makes findings of its output, without a guest.
 //!
-//! Must never: change anything in a guest during a check; wait for a silent agent longer than [`ANSWERS_WITHIN`].
+//! Must never: change anything in a guest during a check; wait for a silent agent longer than [`AGENT_TIMEOUT`].
 
+mod diagnose;
 mod files;
 mod install;
-mod judge;
 
 use std::time::Duration;
 
-pub use files::{FileError, Found, NewFile, look};
-pub use install::{InstallError, Installed, install};
-pub use judge::{Finding, Health, Part, Trouble};
+pub use diagnose::{ComponentHealth, GuestComponent, GuestHealthReport, GuestProblem};
+pub use files::{GuestFileError, GuestFileInfo, GuestFileWriter, stat};
+pub use install::{InstallError, InstallOutcome, install};
 
-use crate::machine::{Machine, Phase};
-use crate::qga::{Agent, Exec, ExecEnd, ExecOutcome, QgaError};
-use judge::{Repair, Said, Silence};
+use crate::machine::{Machine, QemuPhase};
+use crate::qga::{ExecExit, ExecOutcome, GuestExec, QgaClient, QgaError};
+use diagnose::{GuestRepair, ScriptOutput, UnresponsiveReason};
 
 /// A healthy agent answers within milliseconds.
-pub const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The script takes a moment, but a guest without KVM may need seconds for it.
-const SCRIPT_WITHIN: Duration = Duration::from_secs(20);
-const OUTPUT_BYTES: usize = 64 * 1024;
-const HEALTH: &str = include_str!("health.sh");
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_OUTPUT_BYTES: usize = 64 * 1024;
+const HEALTH_SCRIPT: &str = include_str!("health.sh");
 /// One repair may reveal the need for another: a service that was masked can also be disabled.
-const ROUNDS: usize = 3;
+const MAX_REPAIR_ROUNDS: usize = 3;
 
 /// Checks a guest now.
-pub async fn check(machine: &Machine) -> Health {
-    let (agent, vm) = (machine.agent(), name_of(machine));
-    let info = match agent.health(ANSWERS_WITHIN).await {
-        Ok(_) => agent.info(ANSWERS_WITHIN).await,
+pub async fn check(machine: &Machine) -> GuestHealthReport {
+    let (agent, vm) = (machine.agent(), vm_name(machine));
+    let info = match agent.ping(AGENT_TIMEOUT).await {
+        Ok(_) => agent.info(AGENT_TIMEOUT).await,
         Err(error) => Err(error),
     };
     let info = match info {
         Ok(info) => info,
         Err(QgaError::Busy { .. }) if !agent.activity().command.is_empty() => {
-            return judge::silent(&vm, Silence::Busy);
+            return diagnose::agent_unresponsive(&vm, UnresponsiveReason::Busy);
         }
-        Err(_) => return judge::silent(&vm, silence_of(machine)),
+        Err(_) => return diagnose::agent_unresponsive(&vm, unresponsive_reason(machine)),
     };
     let allows = |name: &str| {
         info.supported_commands
@@ -49,29 +49,29 @@ pub async fn check(machine: &Machine) -> Health {
     };
     let can_shut_down = allows("guest-shutdown");
     if !allows("guest-exec") || !allows("guest-exec-status") {
-        return judge::closed(can_shut_down);
+        return diagnose::exec_blocked(can_shut_down);
     }
-    match run_script(agent, HEALTH, &[], SCRIPT_WITHIN).await {
-        Ok(outcome) => judge::health(&vm, &Said::read(&outcome.stdout.bytes), can_shut_down),
-        Err(error) => judge::unclear(&error.to_string(), can_shut_down),
+    match run_script(agent, HEALTH_SCRIPT, &[], SCRIPT_TIMEOUT).await {
+        Ok(outcome) => diagnose::evaluate(&vm, &ScriptOutput::parse(&outcome.stdout.bytes), can_shut_down),
+        Err(error) => diagnose::script_failed(&error.to_string(), can_shut_down),
     }
 }
 
 /// Repairs what can be repaired through the agent. Returns what was changed, one sentence each, and the health after
 /// it.
-pub async fn repair(machine: &Machine) -> (Vec<String>, Health) {
+pub async fn repair(machine: &Machine) -> (Vec<String>, GuestHealthReport) {
     let mut repaired = Vec::new();
     let mut health = check(machine).await;
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_REPAIR_ROUNDS {
         let mut has_changed = false;
         // What is needed again was of no use.
-        let is_new = |repair: &&Repair| !repaired.contains(&repair.sentence);
-        let repairs: Vec<Repair> = health.repairs.iter().filter(is_new).cloned().collect();
+        let is_new = |repair: &&GuestRepair| !repaired.contains(&repair.message);
+        let repairs: Vec<GuestRepair> = health.repairs.iter().filter(is_new).cloned().collect();
         for repair in repairs {
-            let command = Exec::new("systemctl").args(&repair.arguments);
-            let done = machine.agent().exec(&command, SCRIPT_WITHIN).await;
-            if done.is_ok_and(|done| done.end == ExecEnd::Exited(0)) {
-                repaired.push(repair.sentence);
+            let command = GuestExec::new("systemctl").args(&repair.arguments);
+            let done = machine.agent().exec(&command, SCRIPT_TIMEOUT).await;
+            if done.is_ok_and(|done| done.end == ExecExit::Exited(0)) {
+                repaired.push(repair.message);
                 has_changed = true;
             }
         }
@@ -85,48 +85,48 @@ pub async fn repair(machine: &Machine) -> (Vec<String>, Health) {
 
 /// What keeps a guest from shutting down when it is asked to. Its agent has just answered. `known` is the last check:
 /// the script takes too long to run before each stop.
-pub async fn why_no_shutdown(machine: &Machine, known: Option<&Health>) -> Option<Trouble> {
-    let info = machine.agent().info(ANSWERS_WITHIN).await.ok()?;
+pub async fn shutdown_blocker(machine: &Machine, known: Option<&GuestHealthReport>) -> Option<GuestProblem> {
+    let info = machine.agent().info(AGENT_TIMEOUT).await.ok()?;
     let mut commands = info.supported_commands.iter();
     if commands.any(|known| known.name == "guest-shutdown" && !known.enabled) {
-        return Some(judge::shutdown_is_blocked());
+        return Some(diagnose::shutdown_is_blocked());
     }
-    known?.broken(Part::Shutdown)?;
+    known?.problem(GuestComponent::Shutdown)?;
     // Somebody may have repaired it since.
-    check(machine).await.broken(Part::Shutdown).cloned()
+    check(machine).await.problem(GuestComponent::Shutdown).cloned()
 }
 
 /// Why an agent does not answer, as far as it shows from outside. Nothing is asked.
-pub fn why_silent(machine: &Machine) -> Trouble {
-    judge::trouble_of(&name_of(machine), silence_of(machine))
+pub fn diagnose_unresponsive(machine: &Machine) -> GuestProblem {
+    diagnose::describe_unresponsive(&vm_name(machine), unresponsive_reason(machine))
 }
 
-fn name_of(machine: &Machine) -> String {
+fn vm_name(machine: &Machine) -> String {
     machine.state().borrow().spec.name.to_string()
 }
 
-fn silence_of(machine: &Machine) -> Silence {
+fn unresponsive_reason(machine: &Machine) -> UnresponsiveReason {
     let state = machine.state();
     let state = state.borrow();
-    if state.phase != Phase::Running || state.frozen {
-        Silence::Paused
+    if state.phase != QemuPhase::Running || state.frozen {
+        UnresponsiveReason::Paused
     } else if state.agent_port_open {
-        Silence::Hangs
+        UnresponsiveReason::Hung
     } else {
-        Silence::NotThere
+        UnresponsiveReason::PortClosed
     }
 }
 
 async fn run_script(
-    agent: &Agent,
+    agent: &QgaClient,
     script: &str,
     arguments: &[&str],
-    within: Duration,
+    timeout: Duration,
 ) -> Result<ExecOutcome, QgaError> {
-    let shell = Exec::new("/bin/sh").args(["-c", script, "sh"]);
-    let shell = Exec {
-        output_limit_bytes: OUTPUT_BYTES,
+    let shell = GuestExec::new("/bin/sh").args(["-c", script, "sh"]);
+    let shell = GuestExec {
+        output_limit_bytes: MAX_OUTPUT_BYTES,
         ..shell.args(arguments.iter().copied())
     };
-    agent.exec(&shell, within).await
+    agent.exec(&shell, timeout).await
 }

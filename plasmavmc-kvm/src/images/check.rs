@@ -5,58 +5,63 @@ use std::path::Path;
 use plasmavmc_types::{Cdrom, Disk, DiskFormat, DiskLocation};
 
 use super::header::{Qcow2Header, guess_format};
-use super::probe::{Look, Use, look, within_deadline};
+use super::probe::{ImageUsage, ProbedImage, probe_image, with_io_timeout};
 use super::{QemuImg, layers};
-use crate::argv::{Placed, PlacedImage};
-use crate::refused::{FormatName, Reason, Refused};
+use crate::argv::{ResolvedImage, VmResources};
+use crate::refused::{FormatName, PreflightError, PreflightReason};
 
 const MIB: u64 = 1 << 20;
 
 /// One image of a chain, with what the specification says about it.
-struct Layer<'a> {
+struct ChainImage<'a> {
     field: String,
     location: &'a DiskLocation,
     format: DiskFormat,
     /// The size in the specification, if it has one.
     size_mb: Option<u64>,
-    intended: Use,
+    usage: ImageUsage,
 }
 
 impl QemuImg {
     /// Checks a disk and all its backing images, from the bottom up. Returns the images' paths and media, for
-    /// [`Placed`].
-    pub async fn check_disk(&self, field: &str, disk: &Disk, placed: &Placed) -> Result<Vec<PlacedImage>, Refused> {
+    /// [`VmResources`].
+    pub async fn check_disk(
+        &self,
+        field: &str,
+        disk: &Disk,
+        resources: &VmResources,
+    ) -> Result<Vec<ResolvedImage>, PreflightError> {
         let is_direct = disk.cache.is_direct();
-        let own = Layer {
+        let own = ChainImage {
             field: format!("{field}.location"),
             location: &disk.location,
             format: disk.format,
             size_mb: Some(disk.size_mb),
-            intended: Use {
+            usage: ImageUsage {
                 writes: !disk.read_only,
                 is_direct,
             },
         };
-        let backing = disk.backing.iter().enumerate().map(|(index, image)| Layer {
+        let backing = disk.backing.iter().enumerate().map(|(index, image)| ChainImage {
             field: format!("{field}.backing[{index}].location"),
             location: &image.location,
             format: image.format,
             size_mb: None,
-            intended: Use {
+            usage: ImageUsage {
                 writes: false,
                 is_direct,
             },
         });
-        let layers: Vec<Layer> = std::iter::once(own).chain(backing).collect();
+        let layers: Vec<ChainImage> = std::iter::once(own).chain(backing).collect();
         let mut found = Vec::new();
         let mut below = None;
         for layer in layers.iter().rev() {
             let image = self
-                .check_layer(layer, below, placed)
+                .check_layer(layer, below, resources)
                 .await
-                .map_err(|refused| name_field(refused, field))?;
+                .map_err(|refused| attribute_to_field(refused, field))?;
             found.push(image);
-            below = found.last().map(|image: &PlacedImage| image.path.clone());
+            below = found.last().map(|image: &ResolvedImage| image.path.clone());
         }
         Ok(found)
     }
@@ -66,74 +71,74 @@ impl QemuImg {
         &self,
         field: &str,
         cdrom: &Cdrom,
-        placed: &Placed,
-    ) -> Result<Option<PlacedImage>, Refused> {
+        resources: &VmResources,
+    ) -> Result<Option<ResolvedImage>, PreflightError> {
         let Some(location) = &cdrom.image else {
             return Ok(None);
         };
-        let layer = Layer {
+        let layer = ChainImage {
             field: format!("{field}.image"),
             location,
             format: DiskFormat::Raw,
             size_mb: None,
-            intended: Use {
+            usage: ImageUsage {
                 writes: false,
                 is_direct: false,
             },
         };
-        self.check_layer(&layer, None, placed).await.map(Some)
+        self.check_layer(&layer, None, resources).await.map(Some)
     }
 
     async fn check_layer(
         &self,
-        layer: &Layer<'_>,
+        layer: &ChainImage<'_>,
         below: Option<std::path::PathBuf>,
-        placed: &Placed,
-    ) -> Result<PlacedImage, Refused> {
-        let refuse = |reason| Refused::new(layer.field.as_str(), reason);
-        let (path, _) = placed.resolve(&layer.field, layer.location)?;
-        let seen = look(path, layer.intended).await.map_err(refuse)?;
+        resources: &VmResources,
+    ) -> Result<ResolvedImage, PreflightError> {
+        let refuse = |reason| PreflightError::new(layer.field.as_str(), reason);
+        let (path, _) = resources.resolve(&layer.field, layer.location)?;
+        let probe = probe_image(path, layer.usage).await.map_err(refuse)?;
         let mut files = Vec::new();
         match layer.format {
-            DiskFormat::Raw => judge_raw(layer, path, &seen).map_err(refuse)?,
+            DiskFormat::Raw => check_raw(layer, path, &probe).map_err(refuse)?,
             DiskFormat::Qcow2 => {
-                let header = judge_qcow2(layer, path, &seen).map_err(refuse)?;
-                files = files_of(layer, path).await.map_err(refuse)?;
+                let header = check_qcow2(layer, path, &probe).map_err(refuse)?;
+                files = volume_layers(layer, path).await.map_err(refuse)?;
                 let mut lowest = (path, header.clone());
                 for sealed in files.iter().skip(1) {
-                    let intended = Use {
+                    let usage = ImageUsage {
                         writes: false,
-                        ..layer.intended
+                        ..layer.usage
                     };
-                    let seen = look(&sealed.path, intended).await.map_err(refuse)?;
-                    lowest = (&sealed.path, judge_qcow2(layer, &sealed.path, &seen).map_err(refuse)?);
+                    let probe = probe_image(&sealed.path, usage).await.map_err(refuse)?;
+                    lowest = (&sealed.path, check_qcow2(layer, &sealed.path, &probe).map_err(refuse)?);
                 }
                 check_backing(lowest.0, &lowest.1, below.as_deref()).map_err(refuse)?;
                 check_size(layer, path, header.size_bytes).map_err(refuse)?;
-                self.inspect(&layer.field, path, layer.format, seen.medium).await?;
+                self.inspect(&layer.field, path, layer.format, probe.medium).await?;
             }
         }
-        Ok(PlacedImage {
+        Ok(ResolvedImage {
             location: layer.location.clone(),
             path: path.to_owned(),
-            medium: seen.medium,
+            medium: probe.medium,
             layers: files,
         })
     }
 }
 
 /// The files of a disk that can have sealed layers: a volume that the VM writes, or has written.
-async fn files_of(layer: &Layer<'_>, path: &Path) -> Result<Vec<crate::argv::Layer>, Reason> {
+async fn volume_layers(layer: &ChainImage<'_>, path: &Path) -> Result<Vec<crate::argv::VolumeLayer>, PreflightReason> {
     if layer.size_mb.is_none() || !matches!(layer.location, DiskLocation::Volume { .. }) {
         return Ok(Vec::new());
     }
     let volume = path.to_owned();
-    let files = within_deadline(path, move || layers::read(&volume)).await?;
-    let files = files.map_err(|error| Reason::Corrupt {
+    let files = with_io_timeout(path, move || layers::read_chain(&volume)).await?;
+    let files = files.map_err(|error| PreflightReason::Corrupt {
         path: path.to_owned(),
         problem: format!("cannot read a layer: {error}"),
     })?;
-    Ok(if layer.intended.writes || files.len() > 1 {
+    Ok(if layer.usage.writes || files.len() > 1 {
         files
     } else {
         Vec::new()
@@ -141,12 +146,12 @@ async fn files_of(layer: &Layer<'_>, path: &Path) -> Result<Vec<crate::argv::Lay
 }
 
 /// The field that the user has to change is not always the path.
-fn name_field(mut refused: Refused, disk: &str) -> Refused {
+fn attribute_to_field(mut refused: PreflightError, disk: &str) -> PreflightError {
     let other = match refused.reason {
-        Reason::WrongFormat { .. } if refused.field == format!("{disk}.location") => "format",
-        Reason::SizeDiffers { .. } => "size_mb",
-        Reason::NoDirectIo { .. } => "cache",
-        Reason::BackingDiffers { .. } | Reason::BackingUnused { .. } => "backing",
+        PreflightReason::WrongFormat { .. } if refused.field == format!("{disk}.location") => "format",
+        PreflightReason::SizeMismatch { .. } => "size_mb",
+        PreflightReason::NoDirectIo { .. } => "cache",
+        PreflightReason::BackingMismatch { .. } | PreflightReason::BackingUnused { .. } => "backing",
         _ => return refused,
     };
     refused.field = format!("{disk}.{other}");
@@ -156,28 +161,28 @@ fn name_field(mut refused: Refused, disk: &str) -> Refused {
 /// A raw image contains what the guest wrote, and a guest may write a qcow2 header into its disk. It cannot change the
 /// file's length, though. So a qcow2 header in a file of another length means that the specification has the wrong
 /// format.
-fn judge_raw(layer: &Layer, path: &Path, seen: &Look) -> Result<(), Reason> {
-    let size = check_size(layer, path, seen.bytes);
+fn check_raw(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> Result<(), PreflightReason> {
+    let size = check_size(layer, path, probe.bytes);
     let is_written_by_a_guest = layer.size_mb.is_some() && size.is_ok();
-    if Qcow2Header::read(&seen.head).is_some() && !is_written_by_a_guest {
-        return Err(wrong_format(layer, path, seen));
+    if Qcow2Header::read(&probe.head).is_some() && !is_written_by_a_guest {
+        return Err(wrong_format(layer, path, probe));
     }
     size
 }
 
-fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look) -> Result<Qcow2Header, Reason> {
+fn check_qcow2(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> Result<Qcow2Header, PreflightReason> {
     let path_buf = || path.to_owned();
-    let header = Qcow2Header::checked(path, &seen.head)?;
+    let header = Qcow2Header::parse_checked(path, &probe.head)?;
     if header.is_corrupt {
         let problem = "QEMU marked it as corrupt".to_owned();
-        return Err(Reason::Corrupt {
+        return Err(PreflightReason::Corrupt {
             path: path_buf(),
             problem,
         });
     }
     if header.is_encrypted {
         let (expected, found) = (FormatName(layer.format), "an encrypted qcow2".to_owned());
-        return Err(Reason::WrongFormat {
+        return Err(PreflightReason::WrongFormat {
             path: path_buf(),
             expected,
             found,
@@ -186,23 +191,23 @@ fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look) -> Result<Qcow2Header, R
     Ok(header)
 }
 
-fn check_backing(path: &Path, header: &Qcow2Header, below: Option<&Path>) -> Result<(), Reason> {
+fn check_backing(path: &Path, header: &Qcow2Header, below: Option<&Path>) -> Result<(), PreflightReason> {
     let path_buf = || path.to_owned();
     match (&header.backing, below) {
         (None, None) => {}
-        (None, Some(named)) => {
-            return Err(Reason::BackingUnused {
+        (None, Some(specified)) => {
+            return Err(PreflightReason::BackingUnused {
                 path: path_buf(),
-                named: named.to_owned(),
+                specified: specified.to_owned(),
             });
         }
-        (Some(_), Some(named)) if header.stands_on(path, named) => {}
-        (Some(found), named) => {
-            let (found, named) = (found.clone(), named.map(Path::to_owned));
-            return Err(Reason::BackingDiffers {
+        (Some(_), Some(specified)) if header.is_backed_by(path, specified) => {}
+        (Some(found), specified) => {
+            let (found, specified) = (found.clone(), specified.map(Path::to_owned));
+            return Err(PreflightReason::BackingMismatch {
                 path: path_buf(),
                 found,
-                named,
+                specified,
             });
         }
     }
@@ -210,21 +215,21 @@ fn check_backing(path: &Path, header: &Qcow2Header, below: Option<&Path>) -> Res
 }
 
 /// The size of an image from another source need not be a multiple of 1 MiB.
-fn check_size(layer: &Layer, path: &Path, found_bytes: u64) -> Result<(), Reason> {
+fn check_size(layer: &ChainImage, path: &Path, found_bytes: u64) -> Result<(), PreflightReason> {
     match layer.size_mb {
-        Some(size_mb) if found_bytes.div_ceil(MIB) != size_mb => Err(Reason::SizeDiffers {
+        Some(size_mb) if found_bytes.div_ceil(MIB) != size_mb => Err(PreflightReason::SizeMismatch {
             path: path.to_owned(),
-            wanted_bytes: size_mb.saturating_mul(MIB),
+            requested_bytes: size_mb.saturating_mul(MIB),
             found_bytes,
         }),
         _ => Ok(()),
     }
 }
 
-fn wrong_format(layer: &Layer, path: &Path, seen: &Look) -> Reason {
-    Reason::WrongFormat {
+fn wrong_format(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> PreflightReason {
+    PreflightReason::WrongFormat {
         path: path.to_owned(),
         expected: FormatName(layer.format),
-        found: guess_format(&seen.head).to_owned(),
+        found: guess_format(&probe.head).to_owned(),
     }
 }

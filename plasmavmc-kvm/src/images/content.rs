@@ -4,14 +4,14 @@ use std::path::Path;
 
 use plasmavmc_types::Disk;
 
-use super::make::size_of;
+use super::make::virtual_size;
 use super::{QemuImg, VerifiedDisk};
-use crate::argv::Placed;
-use crate::refused::Refused;
+use crate::argv::VmResources;
+use crate::refused::PreflightError;
 
 /// A disk that `qemu-img` can read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Content {
+pub struct DiskContent {
     /// Names all its images and their formats.
     pub node: String,
     /// The size that the guest sees.
@@ -20,22 +20,27 @@ pub struct Content {
 
 impl QemuImg {
     /// Checks a disk and all its backing images, and describes them. Refuses a disk that a process writes.
-    pub async fn content(&self, field: &str, disk: &Disk, placed: &Placed) -> Result<Content, Refused> {
-        let (path, _) = placed.resolve(field, &disk.location)?;
-        let size_bytes = size_of(field, path, disk.format, false).await?.bytes;
+    pub async fn content(
+        &self,
+        field: &str,
+        disk: &Disk,
+        resources: &VmResources,
+    ) -> Result<DiskContent, PreflightError> {
+        let (path, _) = resources.resolve(field, &disk.location)?;
+        let size_bytes = virtual_size(field, path, disk.format, false).await?.bytes;
         // A disk whose wanted size has increased grows only at the next start of its VM.
         let found = Disk {
             size_mb: size_bytes.div_ceil(1 << 20),
             read_only: true,
             ..disk.clone()
         };
-        let images = self.check_disk(field, &found, placed).await?;
-        let checked = Placed {
+        let images = self.check_disk(field, &found, resources).await?;
+        let checked = VmResources {
             images,
-            ..Placed::default()
+            ..VmResources::default()
         };
         let node = VerifiedDisk::check(disk, &checked).await?.qemu_img_name()?;
-        Ok(Content { node, size_bytes })
+        Ok(DiskContent { node, size_bytes })
     }
 
     pub fn program(&self) -> &Path {

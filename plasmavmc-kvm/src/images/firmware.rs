@@ -5,16 +5,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::ImageError;
-use super::make::Partial;
-use super::probe::{Look, Use, look, within_deadline};
-use crate::argv::{Medium, UefiFirmware, UefiFirmwares};
-use crate::refused::{Reason, Refused};
+use super::make::PartialImage;
+use super::probe::{ImageUsage, ProbedImage, probe_image, with_io_timeout};
+use crate::argv::{ImageMedium, UefiFirmware, UefiFirmwares};
+use crate::refused::{PreflightError, PreflightReason};
 
 /// The directories that distributions install it in: Debian and its derivatives, then Fedora and its derivatives.
-const DIRECTORYS: &[&str] = &["/usr/share/OVMF", "/usr/share/edk2/ovmf"];
-const PLAIN: &[(&str, &str)] = &[("OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd"), ("OVMF_CODE.fd", "OVMF_VARS.fd")];
+const DIRECTORIES: &[&str] = &["/usr/share/OVMF", "/usr/share/edk2/ovmf"];
+const PLAIN_FILES: &[(&str, &str)] = &[("OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd"), ("OVMF_CODE.fd", "OVMF_VARS.fd")];
 /// The variables contain Microsoft's certificates, for which the boot loaders of distributions are signed.
-const SECURE: &[(&str, &str)] = &[
+const SECURE_BOOT_FILES: &[(&str, &str)] = &[
     ("OVMF_CODE_4M.secboot.fd", "OVMF_VARS_4M.ms.fd"),
     ("OVMF_CODE.secboot.fd", "OVMF_VARS.secboot.fd"),
 ];
@@ -26,7 +26,7 @@ const CURRENT_VARS: &str = "/usr/share/plasmavmc/OVMF_VARS_4M.ms.fd";
 impl UefiFirmwares {
     /// The firmware that is installed on this host.
     pub fn installed() -> Self {
-        let mut installed = Self::installed_in(DIRECTORYS);
+        let mut installed = Self::installed_in(DIRECTORIES);
         if let Some(firmware) = &mut installed.secure_boot {
             firmware.prefer_vars(Path::new(CURRENT_VARS));
         }
@@ -45,8 +45,8 @@ impl UefiFirmwares {
             firmwares.find(|firmware| firmware.code.is_file() && firmware.vars_template.is_file())
         };
         Self {
-            plain: find(PLAIN),
-            secure_boot: find(SECURE),
+            plain: find(PLAIN_FILES),
+            secure_boot: find(SECURE_BOOT_FILES),
         }
     }
 }
@@ -63,56 +63,67 @@ impl UefiFirmware {
 
 /// What was found in place of a VM's own UEFI variables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UefiVars {
+pub enum UefiVarsOutcome {
     Kept,
     /// None, so it got new ones.
     New,
     /// Those of firmware with another layout, which this firmware would erase.
-    Unfit,
+    Incompatible,
 }
 
 /// Creates the VM's copy of the firmware's variables, if it has none yet. An existing copy is kept: it holds the
 /// guest's boot entries. `earlier` are the places from which it is moved, if it is there.
-pub async fn keep_uefi_vars(firmware: &UefiFirmware, copy: &Path, earlier: &[PathBuf]) -> Result<UefiVars, ImageError> {
-    let intended = Use {
+pub async fn ensure_uefi_vars(
+    firmware: &UefiFirmware,
+    copy: &Path,
+    earlier: &[PathBuf],
+) -> Result<UefiVarsOutcome, ImageError> {
+    let intended = ImageUsage {
         writes: true,
         is_direct: false,
     };
-    let refuse = |reason| ImageError::from(Refused::new("firmware", reason));
+    let refuse = |reason| ImageError::from(PreflightError::new("firmware", reason));
     let template = tokio::fs::metadata(&firmware.vars_template).await;
     let template_bytes = template.ok().map(|file| file.len());
-    let fits = |seen: &Look| seen.medium == Medium::File && template_bytes.is_none_or(|bytes| bytes == seen.bytes);
-    match look(copy, intended).await {
-        Ok(seen) if seen.medium != Medium::File => return Err(refuse(Reason::NotAFile { path: copy.to_owned() })),
-        Ok(seen) if fits(&seen) => return Ok(UefiVars::Kept),
-        Ok(_) => return Ok(UefiVars::Unfit),
-        Err(Reason::Missing { .. }) => {}
+    let fits = |probe: &ProbedImage| {
+        probe.medium == ImageMedium::File && template_bytes.is_none_or(|bytes| bytes == probe.bytes)
+    };
+    match probe_image(copy, intended).await {
+        Ok(probe) if probe.medium != ImageMedium::File => {
+            return Err(refuse(PreflightReason::NotAFile { path: copy.to_owned() }));
+        }
+        Ok(probe) if fits(&probe) => return Ok(UefiVarsOutcome::Kept),
+        Ok(_) => return Ok(UefiVarsOutcome::Incompatible),
+        Err(PreflightReason::Missing { .. }) => {}
         Err(reason) => return Err(refuse(reason)),
     }
     for path in earlier {
-        match look(path, intended).await {
-            Ok(seen) if fits(&seen) => {
-                make_copy(path, copy, true).await?;
-                return Ok(UefiVars::Kept);
+        match probe_image(path, intended).await {
+            Ok(probe) if fits(&probe) => {
+                copy_or_move(path, copy, true).await?;
+                return Ok(UefiVarsOutcome::Kept);
             }
             // New ones would replace these for good, because nobody looks here again.
-            Err(reason @ (Reason::InUse { .. } | Reason::StorageHangs { .. })) => return Err(refuse(reason)),
+            Err(reason @ (PreflightReason::InUse { .. } | PreflightReason::StorageHangs { .. })) => {
+                return Err(refuse(reason));
+            }
             _ => {}
         }
     }
-    make_copy(&firmware.vars_template, copy, false).await?;
-    Ok(UefiVars::New)
+    copy_or_move(&firmware.vars_template, copy, false).await?;
+    Ok(UefiVarsOutcome::New)
 }
 
-async fn make_copy(from: &Path, to: &Path, is_move: bool) -> Result<(), ImageError> {
+async fn copy_or_move(from: &Path, to: &Path, is_move: bool) -> Result<(), ImageError> {
     let (source, target) = (from.to_owned(), to.to_owned());
-    let copied = within_deadline(to, move || -> Result<(), ImageError> {
+    let copied = with_io_timeout(to, move || -> Result<(), ImageError> {
         let wanted_bytes = source.metadata().map_or(0, |file| file.len());
-        let mut partial = Partial::begin(&target, wanted_bytes).map_err(|reason| Refused::new("firmware", reason))?;
+        let mut partial =
+            PartialImage::begin(&target, wanted_bytes).map_err(|reason| PreflightError::new("firmware", reason))?;
         let copied = File::open(&source).and_then(|mut from| io::copy(&mut from, &mut partial.file));
         let finished = copied.and_then(|_| partial.finish());
         finished.map_err(|source| ImageError::Io {
-            what: "create",
+            action: "create",
             path: target,
             source,
         })?;
@@ -122,7 +133,7 @@ async fn make_copy(from: &Path, to: &Path, is_move: bool) -> Result<(), ImageErr
         }
         Ok(())
     });
-    copied.await.map_err(|reason| Refused::new("firmware", reason))?
+    copied.await.map_err(|reason| PreflightError::new("firmware", reason))?
 }
 
 #[cfg(test)]
@@ -168,19 +179,25 @@ mod tests {
             vars_template: path("template"),
         };
         std::fs::write(&firmware.vars_template, "empty").unwrap();
-        let check = async |name: &str, earlier: &[PathBuf], expected: UefiVars, text: &str| {
-            let kept = keep_uefi_vars(&firmware, &path(name), earlier).await.unwrap();
+        let check = async |name: &str, earlier: &[PathBuf], expected: UefiVarsOutcome, text: &str| {
+            let kept = ensure_uefi_vars(&firmware, &path(name), earlier).await.unwrap();
             assert_eq!(kept, expected, "{name}");
             assert_eq!(std::fs::read_to_string(path(name)).unwrap(), text, "{name}");
         };
-        check("vars", &[], UefiVars::New, "empty").await;
+        check("vars", &[], UefiVarsOutcome::New, "empty").await;
         std::fs::write(path("vars"), "entry").unwrap();
-        check("vars", &[path("template")], UefiVars::Kept, "entry").await;
-        check("moved", &[path("missing"), path("vars")], UefiVars::Kept, "entry").await;
+        check("vars", &[path("template")], UefiVarsOutcome::Kept, "entry").await;
+        check(
+            "moved",
+            &[path("missing"), path("vars")],
+            UefiVarsOutcome::Kept,
+            "entry",
+        )
+        .await;
         assert!(!path("vars").exists());
         std::fs::write(path("moved"), "of other firmware").unwrap();
-        check("moved", &[], UefiVars::Unfit, "of other firmware").await;
-        check("vars", &[path("moved")], UefiVars::New, "empty").await;
+        check("moved", &[], UefiVarsOutcome::Incompatible, "of other firmware").await;
+        check("vars", &[path("moved")], UefiVarsOutcome::New, "empty").await;
         assert_eq!(directory.path().read_dir().unwrap().count(), 3);
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use plasmavmc_types::DiskFormat;
 
-use crate::refused::{FormatName, Reason};
+use crate::refused::{FormatName, PreflightReason};
 
 /// How much of a file is read. QEMU writes the name of the backing file directly after the header.
 pub const HEADER_BYTES: usize = 64 << 10;
@@ -38,16 +38,16 @@ impl Qcow2Header {
 
     /// Parses the first bytes of a file that QEMU is about to open as qcow2. Refuses an external data file: unlike a
     /// backing file, no option keeps QEMU from opening it.
-    pub(super) fn checked(path: &Path, bytes: &[u8]) -> Result<Self, Reason> {
+    pub(super) fn parse_checked(path: &Path, bytes: &[u8]) -> Result<Self, PreflightReason> {
         let path = path.to_owned();
         match Self::read(bytes) {
-            Some(Ok(header)) if header.has_external_data => Err(Reason::ExternalData { path }),
+            Some(Ok(header)) if header.has_external_data => Err(PreflightReason::ExternalData { path }),
             Some(Ok(header)) => Ok(header),
-            Some(Err(problem)) => Err(Reason::Corrupt {
+            Some(Err(problem)) => Err(PreflightReason::Corrupt {
                 path,
                 problem: problem.to_owned(),
             }),
-            None => Err(Reason::WrongFormat {
+            None => Err(PreflightReason::WrongFormat {
                 path,
                 expected: FormatName(DiskFormat::Qcow2),
                 found: guess_format(bytes).to_owned(),
@@ -87,7 +87,7 @@ impl Qcow2Header {
     }
 
     /// Whether the header names this backing file. Compares only the text, without file access.
-    pub fn stands_on(&self, image: &Path, backing: &Path) -> bool {
+    pub fn is_backed_by(&self, image: &Path, backing: &Path) -> bool {
         let Some(name) = &self.backing else { return false };
         // `json:{...}`, `nbd:...`: a protocol, not a path.
         let first = name.split('/').next().unwrap_or_default();
@@ -95,12 +95,12 @@ impl Qcow2Header {
             return false;
         }
         let directory = image.parent().unwrap_or(Path::new("/"));
-        normal(&directory.join(name)) == normal(backing)
+        normalize(&directory.join(name)) == normalize(backing)
     }
 }
 
 /// The path without `.` and `..`, computed from its text only.
-fn normal(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in path.components() {
         match part {
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_backing_file_is_known_by_its_path_only() {
-        let stands = |name: &str| header_on(name).stands_on(Path::new("/pool/vm/disk"), Path::new("/pool/base"));
+        let stands = |name: &str| header_on(name).is_backed_by(Path::new("/pool/vm/disk"), Path::new("/pool/base"));
         for good in ["/pool/base", "../base", "/pool/./x/../base"] {
             assert!(stands(good), "{good}");
         }

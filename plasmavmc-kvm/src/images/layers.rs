@@ -17,7 +17,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::backing_name;
-use crate::argv::Layer;
+use crate::argv::VolumeLayer;
 
 pub const LAYER: &str = ".layer-";
 pub const OVERLAY: &str = ".overlay-";
@@ -27,14 +27,14 @@ pub const MAX_LAYERS: usize = 64;
 const TAG_BYTES: std::ops::RangeInclusive<usize> = 32..=33;
 
 /// The path of another file of a volume. `kind` is one of the constants of this module.
-pub fn beside(volume: &Path, kind: &str, tag: &str) -> PathBuf {
+pub fn sibling_path(volume: &Path, kind: &str, tag: &str) -> PathBuf {
     let mut name = volume.as_os_str().to_owned();
     name.push(format!("{kind}{tag}"));
     name.into()
 }
 
 /// The tag in the name of such a file.
-pub fn tag_in<'a>(path: &'a Path, kind: &str) -> Option<&'a str> {
+pub fn parse_tag<'a>(path: &'a Path, kind: &str) -> Option<&'a str> {
     let (_, tag) = path.to_str()?.rsplit_once(kind)?;
     is_tag(tag).then_some(tag)
 }
@@ -44,7 +44,7 @@ pub fn is_tag(text: &str) -> bool {
 }
 
 /// The volume itself, and then its sealed layers, newest first.
-pub fn read(volume: &Path) -> io::Result<Vec<Layer>> {
+pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
     let mut layers = Vec::new();
     let mut path = volume.to_owned();
     while layers.len() < MAX_LAYERS {
@@ -55,9 +55,9 @@ pub fn read(volume: &Path) -> io::Result<Vec<Layer>> {
         }
         let below = backing_name(&path).map_err(named)?.map(PathBuf::from);
         let inode = found.ino();
-        layers.push(Layer { path, inode });
-        match below.as_deref().and_then(|below| tag_in(below, LAYER)) {
-            Some(tag) => path = beside(volume, LAYER, tag),
+        layers.push(VolumeLayer { path, inode });
+        match below.as_deref().and_then(|below| parse_tag(below, LAYER)) {
+            Some(tag) => path = sibling_path(volume, LAYER, tag),
             None => return Ok(layers),
         }
     }
@@ -69,7 +69,7 @@ pub fn list(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(volume.parent().unwrap_or(volume))? {
         let path = entry?.path();
-        if tag_in(&path, kind).is_some_and(|tag| beside(volume, kind, tag) == path) {
+        if parse_tag(&path, kind).is_some_and(|tag| sibling_path(volume, kind, tag) == path) {
             found.push(path);
         }
     }
@@ -79,7 +79,7 @@ pub fn list(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
 /// The space that a volume takes, with its layers.
 pub fn used_bytes(volume: &Path) -> io::Result<u64> {
     let own = volume.metadata()?.blocks();
-    let layers = read(volume).unwrap_or_default().into_iter().skip(1);
+    let layers = read_chain(volume).unwrap_or_default().into_iter().skip(1);
     let blocks = layers.filter_map(|layer| Some(layer.path.metadata().ok()?.blocks()));
     Ok((own + blocks.sum::<u64>()).saturating_mul(512))
 }
@@ -87,10 +87,10 @@ pub fn used_bytes(volume: &Path) -> io::Result<u64> {
 /// Renames a file, durably.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    sync_beside(to)
+    sync_parent(to)
 }
 
-pub fn sync_beside(file: &Path) -> io::Result<()> {
+pub fn sync_parent(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(file))?.sync_all()
 }
 
@@ -113,7 +113,7 @@ pub fn remove_all(volume: &Path) -> io::Result<()> {
 pub fn remove_unused(volume: &Path) -> io::Result<()> {
     // First, so that a host that has stalled in the middle of a seal cannot put an overlay on a layer that is gone.
     list(volume, OVERLAY)?.iter().try_for_each(|file| remove(file))?;
-    let (all, used) = (list(volume, LAYER)?, read(volume)?);
+    let (all, used) = (list(volume, LAYER)?, read_chain(volume)?);
     let mut unused = all.iter().filter(|file| !used.iter().any(|layer| layer.path == **file));
     unused.try_for_each(|file| remove(file))
 }
@@ -130,7 +130,10 @@ pub fn link(from: &Path, to: &Path) -> io::Result<()> {
 pub fn link_layers(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     let layers = list(from, LAYER)?;
     for layer in &layers {
-        link(layer, &beside(to, LAYER, tag_in(layer, LAYER).unwrap_or_default()))?;
+        link(
+            layer,
+            &sibling_path(to, LAYER, parse_tag(layer, LAYER).unwrap_or_default()),
+        )?;
     }
     Ok(layers)
 }
@@ -138,8 +141,8 @@ pub fn link_layers(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
 /// Gives a volume another name with `rename`. Its layers have both names meanwhile, so a crash loses none.
 pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let layers = link_layers(from, to)?;
-    sync_beside(to)?;
+    sync_parent(to)?;
     rename()?;
-    sync_beside(to)?;
+    sync_parent(to)?;
     layers.iter().try_for_each(|layer| remove(layer))
 }

@@ -20,18 +20,18 @@ use plasmavmc_types::DiskFormat;
 use rustix::fs::{CWD, RenameFlags};
 
 use super::header::Qcow2Header;
-use super::probe::{Use, look, within_deadline};
-use super::{ImageInfo, QemuImg, lone_node};
-use crate::argv::Medium;
-use crate::program::{Limits, ProgramError, run};
-use crate::refused::{FormatName, Reason, Refused};
+use super::probe::{ImageUsage, probe_image, with_io_timeout};
+use super::{ImageInfo, QemuImg, node_without_backing};
+use crate::argv::ImageMedium;
+use crate::program::{ProcessLimits, ProgramError, run};
+use crate::refused::{FormatName, PreflightError, PreflightReason};
 
 const MIB: u64 = 1 << 20;
 /// With less free space than this, not even an empty image is created.
 const MIN_FREE_BYTES: u64 = 4 * MIB;
 
 /// How many processes may create the same image at the same time; one of them succeeds.
-const MAX_AT_ONCE: u32 = 16;
+const MAX_CONCURRENT: u32 = 16;
 /// Much longer than creating an image takes.
 const STALE_AFTER: Duration = Duration::from_secs(3600);
 
@@ -39,22 +39,22 @@ const STALE_AFTER: Duration = Duration::from_secs(3600);
 pub enum ImageError {
     /// A problem that the caller can fix.
     #[error(transparent)]
-    Refused(#[from] Refused),
-    #[error("cannot {what} {}", path.display())]
+    Refused(#[from] PreflightError),
+    #[error("cannot {action} {}", path.display())]
     Io {
-        what: &'static str,
+        action: &'static str,
         path: PathBuf,
         source: io::Error,
     },
-    #[error("qemu-img failed to create {}: {complaint}", path.display())]
-    Failed { path: PathBuf, complaint: String },
+    #[error("qemu-img failed to create {}: {message}", path.display())]
+    Failed { path: PathBuf, message: String },
 }
 
 impl QemuImg {
     /// Creates an empty image. `field` is the caller's name for it in refusals.
     pub async fn create(&self, field: &str, path: &Path, format: DiskFormat, size_mb: u64) -> Result<(), ImageError> {
         let name = FormatName(format).to_string();
-        self.make(field, path, size_mb, &["-f", &name]).await
+        self.create_with(field, path, size_mb, &["-f", &name]).await
     }
 
     /// Creates a qcow2 image with another image as its backing file. The backing image must not be written from now on:
@@ -68,39 +68,41 @@ impl QemuImg {
         size_mb: Option<u64>,
     ) -> Result<(), ImageError> {
         let (base, format) = base;
-        let refuse = |reason| Refused::new(field, reason);
-        let Sized {
+        let refuse = |reason| PreflightError::new(field, reason);
+        let ImageSize {
             bytes: base_bytes,
             medium,
-        } = size_of(field, base, format, false).await.map_err(written)?;
+        } = virtual_size(field, base, format, false).await.map_err(backing_in_use)?;
         let base_mb = base_bytes.div_ceil(MIB);
         let size_mb = size_mb.unwrap_or(base_mb);
         if size_mb < base_mb {
-            let (path, wanted_bytes) = (base.to_owned(), size_mb.saturating_mul(MIB));
+            let (path, requested_bytes) = (base.to_owned(), size_mb.saturating_mul(MIB));
             let found_bytes = base_bytes;
-            return Err(refuse(Reason::WouldShrink {
+            return Err(refuse(PreflightReason::WouldShrink {
                 path,
-                wanted_bytes,
+                requested_bytes,
                 found_bytes,
             })
             .into());
         }
         let Some(text) = base.to_str().filter(|_| base.is_absolute()) else {
             let (text, problem) = (base.to_string_lossy().into_owned(), "is not an absolute UTF-8 path");
-            return Err(refuse(Reason::UnsafeText { text, problem }).into());
+            return Err(refuse(PreflightReason::UnsafeText { text, problem }).into());
         };
-        self.inspect(field, base, format, medium).await.map_err(written)?;
+        self.inspect(field, base, format, medium)
+            .await
+            .map_err(backing_in_use)?;
         // Hosts that share the directory may have it at different paths. QEMU takes a name with a colon for an address.
         let neighbour = base.file_name().filter(|_| base.parent() == path.parent());
         let neighbour = neighbour.and_then(OsStr::to_str).filter(|name| !name.contains(':'));
         let text = neighbour.unwrap_or(text);
         let name = FormatName(format).to_string();
         // With -u, `qemu-img` opens neither the backing image nor the files that it names.
-        if let Err(source) = protect(base).await {
-            let (what, path) = ("write-protect", base.to_owned());
-            return Err(ImageError::Io { what, path, source });
+        if let Err(source) = write_protect(base).await {
+            let (action, path) = ("write-protect", base.to_owned());
+            return Err(ImageError::Io { action, path, source });
         }
-        self.make(field, path, size_mb, &["-f", "qcow2", "-u", "-F", &name, "-b", text])
+        self.create_with(field, path, size_mb, &["-f", "qcow2", "-u", "-F", &name, "-b", text])
             .await
     }
 
@@ -108,7 +110,8 @@ impl QemuImg {
     pub async fn create_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
         let below = layer.file_name().unwrap_or_default().to_string_lossy();
         let arguments = ["-f", "qcow2", "-u", "-F", "qcow2", "-b", &below];
-        self.make("overlay", path, size_bytes.div_ceil(MIB), &arguments).await
+        self.create_with("overlay", path, size_bytes.div_ceil(MIB), &arguments)
+            .await
     }
 
     /// Enlarges an image that is not in use. An image in use has to be resized by its QEMU.
@@ -119,80 +122,80 @@ impl QemuImg {
         format: DiskFormat,
         size_mb: u64,
     ) -> Result<ImageInfo, ImageError> {
-        let wanted_bytes = size_mb.saturating_mul(MIB);
-        let Sized {
+        let requested_bytes = size_mb.saturating_mul(MIB);
+        let ImageSize {
             bytes: found_bytes,
             medium,
-        } = size_of(field, path, format, true).await?;
+        } = virtual_size(field, path, format, true).await?;
         let path_buf = path.to_owned();
-        if wanted_bytes < found_bytes {
-            let reason = Reason::WouldShrink {
+        if requested_bytes < found_bytes {
+            let reason = PreflightReason::WouldShrink {
                 path: path_buf,
-                wanted_bytes,
+                requested_bytes,
                 found_bytes,
             };
-            return Err(Refused::new(field, reason).into());
+            return Err(PreflightError::new(field, reason).into());
         }
-        if wanted_bytes > found_bytes {
-            let node = lone_node(field, path, format, medium)?;
-            let arguments = ["resize", "-q", &node, &wanted_bytes.to_string()];
-            let resized = run(&self.program, arguments, Limits::QUICK).await;
-            resized.map_err(|error| self.make_error(field, path, wanted_bytes, error))?;
+        if requested_bytes > found_bytes {
+            let node = node_without_backing(field, path, format, medium)?;
+            let arguments = ["resize", "-q", &node, &requested_bytes.to_string()];
+            let resized = run(&self.program, arguments, ProcessLimits::QUICK).await;
+            resized.map_err(|error| self.make_error(field, path, requested_bytes, error))?;
         }
         Ok(self.inspect(field, path, format, medium).await?)
     }
 
-    async fn make(&self, field: &str, path: &Path, size_mb: u64, arguments: &[&str]) -> Result<(), ImageError> {
-        let refuse = |reason| Refused::new(field, reason);
+    async fn create_with(&self, field: &str, path: &Path, size_mb: u64, arguments: &[&str]) -> Result<(), ImageError> {
+        let refuse = |reason| PreflightError::new(field, reason);
         let (target, size_bytes) = (path.to_owned(), size_mb.saturating_mul(MIB));
-        let begun = within_deadline(path, move || Partial::begin(&target, size_bytes))
+        let begun = with_io_timeout(path, move || PartialImage::begin(&target, size_bytes))
             .await
             .map_err(refuse)?;
         let partial = begun.map_err(refuse)?;
         let mut all: Vec<OsString> = ["create", "-q"].iter().chain(arguments).map(Into::into).collect();
         all.extend([partial.path.as_os_str().to_owned(), size_bytes.to_string().into()]);
-        let made = run(&self.program, all, Limits::QUICK).await;
+        let made = run(&self.program, all, ProcessLimits::QUICK).await;
         made.map_err(|error| self.make_error(field, path, size_bytes, error))?;
-        match within_deadline(path, move || partial.finish()).await.map_err(refuse)? {
+        match with_io_timeout(path, move || partial.finish()).await.map_err(refuse)? {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                Err(refuse(Reason::Exists { path: path.to_owned() }).into())
+                Err(refuse(PreflightReason::Exists { path: path.to_owned() }).into())
             }
             Err(source) => Err(ImageError::Io {
-                what: "finish",
+                action: "finish",
                 path: path.to_owned(),
                 source,
             }),
         }
     }
 
-    fn make_error(&self, field: &str, path: &Path, wanted_bytes: u64, error: ProgramError) -> ImageError {
-        let refuse = |reason| ImageError::Refused(Refused::new(field, reason));
+    fn make_error(&self, field: &str, path: &Path, requested_bytes: u64, error: ProgramError) -> ImageError {
+        let refuse = |reason| ImageError::Refused(PreflightError::new(field, reason));
         match error {
-            ProgramError::Failed { complaint } if complaint.contains("No space left") => {
+            ProgramError::Failed { message } if message.contains("No space left") => {
                 let directory = path.parent().unwrap_or(path).to_owned();
                 let free_bytes = free_bytes(&directory).unwrap_or(0);
-                refuse(Reason::NoSpace {
+                refuse(PreflightReason::NoSpace {
                     directory,
                     free_bytes,
-                    wanted_bytes,
+                    requested_bytes,
                 })
             }
-            ProgramError::Failed { complaint } if complaint.contains("Failed to get") => {
-                refuse(Reason::InUse { path: path.to_owned() })
+            ProgramError::Failed { message } if message.contains("Failed to get") => {
+                refuse(PreflightReason::InUse { path: path.to_owned() })
             }
-            ProgramError::Failed { complaint } => ImageError::Failed {
+            ProgramError::Failed { message } => ImageError::Failed {
                 path: path.to_owned(),
-                complaint,
+                message,
             },
-            other => refuse(self.reason_of(other, path)),
+            other => refuse(self.refusal_reason(other, path)),
         }
     }
 }
 
 /// Removes all write permissions of an image. Root could still write it, so this crate refuses it as a writable disk:
-/// see [`Reason::Protected`].
-pub async fn protect(image: &Path) -> io::Result<()> {
+/// see [`PreflightReason::WriteProtected`].
+pub async fn write_protect(image: &Path) -> io::Result<()> {
     let metadata = tokio::fs::metadata(image).await?;
     let mut permissions = metadata.permissions();
     if !metadata.is_file() || permissions.readonly() {
@@ -205,23 +208,34 @@ pub async fn protect(image: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) struct Sized {
+pub(super) struct ImageSize {
     pub bytes: u64,
-    medium: Medium,
+    medium: ImageMedium,
 }
 
 /// The size of an image as a guest sees it, read from its header.
-pub(super) async fn size_of(field: &str, path: &Path, format: DiskFormat, writes: bool) -> Result<Sized, Refused> {
-    let refuse = |reason| Refused::new(field, reason);
+pub(super) async fn virtual_size(
+    field: &str,
+    path: &Path,
+    format: DiskFormat,
+    writes: bool,
+) -> Result<ImageSize, PreflightError> {
+    let refuse = |reason| PreflightError::new(field, reason);
     let is_direct = false;
-    let seen = look(path, Use { writes, is_direct }).await.map_err(refuse)?;
+    let probe = probe_image(path, ImageUsage { writes, is_direct })
+        .await
+        .map_err(refuse)?;
     let bytes = match format {
-        DiskFormat::Raw => seen.bytes,
-        DiskFormat::Qcow2 => Qcow2Header::checked(path, &seen.head).map_err(refuse)?.size_bytes,
+        DiskFormat::Raw => probe.bytes,
+        DiskFormat::Qcow2 => {
+            Qcow2Header::parse_checked(path, &probe.head)
+                .map_err(refuse)?
+                .size_bytes
+        }
     };
-    Ok(Sized {
+    Ok(ImageSize {
         bytes,
-        medium: seen.medium,
+        medium: probe.medium,
     })
 }
 
@@ -231,34 +245,34 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
 }
 
 /// An image under construction. Dropping it removes the file, unless it was finished.
-pub(super) struct Partial {
+pub(super) struct PartialImage {
     path: PathBuf,
     target: PathBuf,
     pub file: File,
 }
 
-impl Partial {
-    /// `wanted_bytes` is the maximum size of the image.
-    pub fn begin(target: &Path, wanted_bytes: u64) -> Result<Self, Reason> {
+impl PartialImage {
+    /// `requested_bytes` is the maximum size of the image.
+    pub fn begin(target: &Path, requested_bytes: u64) -> Result<Self, PreflightReason> {
         let (Some(directory), Some(name)) = (target.parent(), target.file_name()) else {
-            return Err(Reason::NotAFile {
+            return Err(PreflightReason::NotAFile {
                 path: target.to_owned(),
             });
         };
         if target.symlink_metadata().is_ok() {
-            return Err(Reason::Exists {
+            return Err(PreflightReason::Exists {
                 path: target.to_owned(),
             });
         }
-        let free_bytes = free_bytes(directory).map_err(|_| Reason::Missing {
+        let free_bytes = free_bytes(directory).map_err(|_| PreflightReason::Missing {
             path: directory.to_owned(),
         })?;
         if free_bytes < MIN_FREE_BYTES {
             let directory = directory.to_owned();
-            return Err(Reason::NoSpace {
+            return Err(PreflightReason::NoSpace {
                 directory,
                 free_bytes,
-                wanted_bytes,
+                requested_bytes,
             });
         }
         let mut prefix = OsString::from(".");
@@ -269,9 +283,9 @@ impl Partial {
         options.write(true).create_new(true).mode(0o600);
         let read_only = |error: io::Error| {
             let (path, problem) = (directory.to_owned(), error.to_string());
-            Reason::ReadOnly { path, problem }
+            PreflightReason::ReadOnly { path, problem }
         };
-        for number in 0..MAX_AT_ONCE {
+        for number in 0..MAX_CONCURRENT {
             let mut name = prefix.clone();
             name.push(number.to_string());
             let path = directory.join(name);
@@ -284,7 +298,7 @@ impl Partial {
                 Err(error) => return Err(read_only(error)),
             }
         }
-        Err(Reason::InUse {
+        Err(PreflightReason::InUse {
             path: target.to_owned(),
         })
     }
@@ -309,7 +323,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialImage {
     fn drop(&mut self) {
         // If this fails, a later attempt removes the file.
         let _ = std::fs::remove_file(&self.path);
@@ -335,11 +349,11 @@ fn remove_stale(directory: &Path, prefix: &OsStr) {
 }
 
 /// An image in use cannot be a backing image, and waiting does not help.
-fn written(refused: Refused) -> Refused {
+fn backing_in_use(refused: PreflightError) -> PreflightError {
     match refused.reason {
-        Reason::InUse { path } => {
+        PreflightReason::InUse { path } => {
             let writer = "another process".to_owned();
-            Refused::new(refused.field, Reason::Written { path, writer })
+            PreflightError::new(refused.field, PreflightReason::BackingInUse { path, writer })
         }
         _ => refused,
     }

@@ -21,13 +21,13 @@ use plasmavmc_types::DiskFormat;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::argv::Medium;
-use crate::program::{Limits, ProgramError, run};
-use crate::refused::{FormatName, Reason, Refused};
+use crate::argv::ImageMedium;
+use crate::program::{ProcessLimits, ProgramError, run};
+use crate::refused::{FormatName, PreflightError, PreflightReason};
 
-pub use content::Content;
-pub use firmware::{UefiVars, keep_uefi_vars};
-pub use make::{ImageError, protect};
+pub use content::DiskContent;
+pub use firmware::{UefiVarsOutcome, ensure_uefi_vars};
+pub use make::{ImageError, write_protect};
 pub use verified::VerifiedDisk;
 
 /// The `qemu-img` program of this host.
@@ -49,19 +49,20 @@ pub struct ImageInfo {
 
 impl QemuImg {
     /// Uses the program at this path, or else the installed one.
-    pub async fn find(program: Option<&Path>) -> Result<Self, Refused> {
+    pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let program = program.unwrap_or(Path::new("qemu-img")).to_owned();
         let name = program.display().to_string();
-        match run(&program, ["--version"], Limits::QUICK).await {
+        match run(&program, ["--version"], ProcessLimits::QUICK).await {
             Ok(_) => Ok(Self { program }),
-            Err(ProgramError::Missing { .. }) => {
-                Err(Refused::new("qemu-img", Reason::ProgramMissing { program: name }))
-            }
+            Err(ProgramError::Missing { .. }) => Err(PreflightError::new(
+                "qemu-img",
+                PreflightReason::ProgramMissing { program: name },
+            )),
             Err(error) => {
                 let problem = error.to_string();
-                Err(Refused::new(
+                Err(PreflightError::new(
                     "qemu-img",
-                    Reason::ProgramFailed { program: name, problem },
+                    PreflightReason::ProgramFailed { program: name, problem },
                 ))
             }
         }
@@ -74,32 +75,29 @@ impl QemuImg {
         field: &str,
         path: &Path,
         format: DiskFormat,
-        medium: Medium,
-    ) -> Result<ImageInfo, Refused> {
-        let refuse = |reason| Refused::new(field, reason);
-        let node = lone_node(field, path, format, medium)?;
-        let output = run(&self.program, ["info", "--output=json", &node], Limits::QUICK).await;
-        let output = output.map_err(|error| refuse(self.reason_of(error, path)))?;
+        medium: ImageMedium,
+    ) -> Result<ImageInfo, PreflightError> {
+        let refuse = |reason| PreflightError::new(field, reason);
+        let node = node_without_backing(field, path, format, medium)?;
+        let output = run(&self.program, ["info", "--output=json", &node], ProcessLimits::QUICK).await;
+        let output = output.map_err(|error| refuse(self.refusal_reason(error, path)))?;
         serde_json::from_slice(&output).map_err(|error| {
             let (program, problem) = (self.program.display().to_string(), error.to_string());
-            refuse(Reason::ProgramFailed { program, problem })
+            refuse(PreflightReason::ProgramFailed { program, problem })
         })
     }
 
     /// Translates a failure of `qemu-img` with this image into a refusal.
-    fn reason_of(&self, error: ProgramError, path: &Path) -> Reason {
+    fn refusal_reason(&self, error: ProgramError, path: &Path) -> PreflightReason {
         let path = path.to_owned();
         match error {
-            ProgramError::Failed { complaint } if complaint.contains("Failed to get") => Reason::InUse { path },
-            ProgramError::Failed { complaint } => Reason::Corrupt {
+            ProgramError::Failed { message } if message.contains("Failed to get") => PreflightReason::InUse { path },
+            ProgramError::Failed { message } => PreflightReason::Corrupt { path, problem: message },
+            ProgramError::TimedOut { timeout, .. } => PreflightReason::StorageHangs {
                 path,
-                problem: complaint,
+                waited_ms: timeout.as_millis(),
             },
-            ProgramError::Deadline { deadline, .. } => Reason::StorageHangs {
-                path,
-                waited_ms: deadline.as_millis(),
-            },
-            other => Reason::ProgramFailed {
+            other => PreflightReason::ProgramFailed {
                 program: self.program.display().to_string(),
                 problem: other.to_string(),
             },
@@ -115,7 +113,7 @@ pub fn backing_name(image: &Path) -> std::io::Result<Option<String>> {
 
 /// The size that the guest of a disk sees. Only for people, because the guest of a raw disk can write a header that
 /// lies. Accesses the file, so it may hang with its storage.
-pub fn size_for_people(image: &Path) -> std::io::Result<u64> {
+pub fn display_size(image: &Path) -> std::io::Result<u64> {
     match read_header(image)? {
         Some(header) => Ok(header.size_bytes),
         None => Ok(image.metadata()?.len()),
@@ -137,43 +135,54 @@ fn read_head(image: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Refuses an image that a QEMU has open, or that is write-protected because disks are clones of it.
-pub async fn check_unused(image: &Path) -> Result<(), Reason> {
-    let intended = probe::Use {
+pub async fn check_unused(image: &Path) -> Result<(), PreflightReason> {
+    let intended = probe::ImageUsage {
         writes: true,
         is_direct: false,
     };
-    probe::look(image, intended).await.map(drop)
+    probe::probe_image(image, intended).await.map(drop)
 }
 
 /// Checks that a read-only file can be read, and returns whether it is a file or a block device.
-pub(crate) async fn check_readable(path: &Path) -> Result<Medium, Reason> {
-    let intended = probe::Use {
+pub(crate) async fn check_readable(path: &Path) -> Result<ImageMedium, PreflightReason> {
+    let intended = probe::ImageUsage {
         writes: false,
         is_direct: false,
     };
-    Ok(probe::look(path, intended).await?.medium)
+    Ok(probe::probe_image(path, intended).await?.medium)
 }
 
 /// Describes an image to `qemu-img` with an explicit format and without a backing file.
-fn lone_node(field: &str, path: &Path, format: DiskFormat, medium: Medium) -> Result<String, Refused> {
+fn node_without_backing(
+    field: &str,
+    path: &Path,
+    format: DiskFormat,
+    medium: ImageMedium,
+) -> Result<String, PreflightError> {
     Ok(format!("json:{}", node(field, path, format, medium, Value::Null)?))
 }
 
 /// Describes an image with an explicit format, and with this description of its backing image.
-fn node(field: &str, path: &Path, format: DiskFormat, medium: Medium, backing: Value) -> Result<Value, Refused> {
+fn node(
+    field: &str,
+    path: &Path,
+    format: DiskFormat,
+    medium: ImageMedium,
+    backing: Value,
+) -> Result<Value, PreflightError> {
     let Some(text) = path.to_str() else {
         let text = path.to_string_lossy().into_owned();
-        return Err(Refused::new(
+        return Err(PreflightError::new(
             field,
-            Reason::UnsafeText {
+            PreflightReason::UnsafeText {
                 text,
                 problem: "is not UTF-8",
             },
         ));
     };
     let driver = match medium {
-        Medium::File => "file",
-        Medium::BlockDevice => "host_device",
+        ImageMedium::File => "file",
+        ImageMedium::BlockDevice => "host_device",
     };
     let file = json!({ "driver": driver, "filename": text, "locking": "on" });
     let mut node = json!({ "driver": FormatName(format).to_string(), "file": file });

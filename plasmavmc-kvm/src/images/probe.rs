@@ -11,68 +11,68 @@ use nix::libc;
 use rustix::fs::OFlags;
 
 use super::header::HEADER_BYTES;
-use crate::argv::Medium;
-use crate::refused::Reason;
+use crate::argv::ImageMedium;
+use crate::refused::PreflightReason;
 
 /// A file system may hang. The caller then gets an error instead of hanging, too.
-const DEADLINE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// QEMU's image locks: a read lock on byte 100+n means "I do n", one on byte 200+n means "no other process may do n".
 /// Bit 1 is writing. Every QEMU that opens an image with `locking` takes them.
-const DOES_WRITE: i64 = 101;
-const FORBIDS_WRITE: i64 = 201;
+const WRITE_LOCK_BYTE: i64 = 101;
+const DENY_WRITE_LOCK_BYTE: i64 = 201;
 
 /// How a VM will use an image.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Use {
+pub(super) struct ImageUsage {
     pub writes: bool,
     /// Bypasses the page cache.
     pub is_direct: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Look {
-    pub medium: Medium,
+pub(super) struct ProbedImage {
+    pub medium: ImageMedium,
     pub bytes: u64,
     pub head: Vec<u8>,
 }
 
 /// Examines a file, within the deadline.
-pub(super) async fn look(path: &Path, intended: Use) -> Result<Look, Reason> {
+pub(super) async fn probe_image(path: &Path, usage: ImageUsage) -> Result<ProbedImage, PreflightReason> {
     let owned = path.to_owned();
-    within_deadline(path, move || look_now(&owned, intended)).await?
+    with_io_timeout(path, move || probe_blocking(&owned, usage)).await?
 }
 
 /// Runs a file operation that may hang, and waits for at most five seconds.
 ///
 /// If the storage hangs, the thread remains until the storage responds, because nothing can end it. The runtime limits
 /// the number of such threads.
-pub(super) async fn within_deadline<T: Send + 'static>(
+pub(super) async fn with_io_timeout<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Reason> {
-    match tokio::time::timeout(DEADLINE, tokio::task::spawn_blocking(work)).await {
+) -> Result<T, PreflightReason> {
+    match tokio::time::timeout(IO_TIMEOUT, tokio::task::spawn_blocking(work)).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(stopped)) => Err(Reason::NotReadable {
+        Ok(Err(stopped)) => Err(PreflightReason::NotReadable {
             path: path.to_owned(),
             problem: stopped.to_string(),
         }),
-        Err(_) => Err(Reason::StorageHangs {
+        Err(_) => Err(PreflightReason::StorageHangs {
             path: path.to_owned(),
-            waited_ms: DEADLINE.as_millis(),
+            waited_ms: IO_TIMEOUT.as_millis(),
         }),
     }
 }
 
-fn look_now(path: &Path, intended: Use) -> Result<Look, Reason> {
+fn probe_blocking(path: &Path, usage: ImageUsage) -> Result<ProbedImage, PreflightReason> {
     let metadata = path.metadata().map_err(|error| read_problem(path, &error))?;
-    let medium = medium_of(path, &metadata)?;
-    if intended.writes && medium == Medium::File && metadata.permissions().readonly() {
-        return Err(Reason::Protected { path: path.to_owned() });
+    let medium = detect_medium(path, &metadata)?;
+    if usage.writes && medium == ImageMedium::File && metadata.permissions().readonly() {
+        return Err(PreflightReason::WriteProtected { path: path.to_owned() });
     }
-    let mut file = open(path, intended)?;
-    if is_in_use(&file, intended).map_err(|error| read_problem(path, &error))? {
-        return Err(Reason::InUse { path: path.to_owned() });
+    let mut file = open(path, usage)?;
+    if is_in_use(&file, usage).map_err(|error| read_problem(path, &error))? {
+        return Err(PreflightReason::InUse { path: path.to_owned() });
     }
     // The metadata of a block device does not contain its size.
     let measured = file.seek(SeekFrom::End(0)).and_then(|bytes| {
@@ -82,78 +82,83 @@ fn look_now(path: &Path, intended: Use) -> Result<Look, Reason> {
         Ok((bytes, head))
     });
     let (bytes, head) = measured.map_err(|error| read_problem(path, &error))?;
-    if intended.is_direct {
+    if usage.is_direct {
         check_direct(path)?;
     }
-    Ok(Look { medium, bytes, head })
+    Ok(ProbedImage { medium, bytes, head })
 }
 
-fn medium_of(path: &Path, metadata: &Metadata) -> Result<Medium, Reason> {
+fn detect_medium(path: &Path, metadata: &Metadata) -> Result<ImageMedium, PreflightReason> {
     if metadata.is_file() {
-        Ok(Medium::File)
+        Ok(ImageMedium::File)
     } else if metadata.file_type().is_block_device() {
-        Ok(Medium::BlockDevice)
+        Ok(ImageMedium::BlockDevice)
     } else {
-        Err(Reason::NotAFile { path: path.to_owned() })
+        Err(PreflightReason::NotAFile { path: path.to_owned() })
     }
 }
 
-fn open(path: &Path, intended: Use) -> Result<File, Reason> {
+fn open(path: &Path, usage: ImageUsage) -> Result<File, PreflightReason> {
     // The path may have become a pipe since we checked it.
     let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(flags.bits().cast_signed());
     let readable = options.open(path).map_err(|error| read_problem(path, &error))?;
-    if !intended.writes {
+    if !usage.writes {
         return Ok(readable);
     }
-    options.write(true).open(path).map_err(|error| Reason::ReadOnly {
-        path: path.to_owned(),
-        problem: error.to_string(),
-    })
+    options
+        .write(true)
+        .open(path)
+        .map_err(|error| PreflightReason::ReadOnly {
+            path: path.to_owned(),
+            problem: error.to_string(),
+        })
 }
 
-pub(super) fn read_problem(path: &Path, error: &io::Error) -> Reason {
+pub(super) fn read_problem(path: &Path, error: &io::Error) -> PreflightReason {
     let path: PathBuf = path.to_owned();
     match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Reason::Missing { path },
-        _ => Reason::NotReadable {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => PreflightReason::Missing { path },
+        _ => PreflightReason::NotReadable {
             path,
             problem: error.to_string(),
         },
     }
 }
 
-fn check_direct(path: &Path) -> Result<(), Reason> {
+fn check_direct(path: &Path) -> Result<(), PreflightReason> {
     let flags = OFlags::DIRECT | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let opened = OpenOptions::new()
         .read(true)
         .custom_flags(flags.bits().cast_signed())
         .open(path);
     match opened {
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(Reason::NoDirectIo { path: path.to_owned() }),
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            Err(PreflightReason::NoDirectIo { path: path.to_owned() })
+        }
         // Any other problem would have caused an error at the first opening.
         _ => Ok(()),
     }
 }
 
 /// Whether a QEMU's lock conflicts with this use. Only tests the locks, and takes none.
-fn is_in_use(file: &File, intended: Use) -> io::Result<bool> {
-    let conflicts: &[i64] = if intended.writes {
-        &[DOES_WRITE, FORBIDS_WRITE]
+fn is_in_use(file: &File, usage: ImageUsage) -> io::Result<bool> {
+    let conflicts: &[i64] = if usage.writes {
+        &[WRITE_LOCK_BYTE, DENY_WRITE_LOCK_BYTE]
     } else {
-        &[DOES_WRITE]
+        &[WRITE_LOCK_BYTE]
     };
     for byte in conflicts {
-        let mut wanted = libc::flock {
+        let mut lock = libc::flock {
             l_type: libc::F_WRLCK as i16,
             l_whence: libc::SEEK_SET as i16,
             l_start: *byte,
             l_len: 1,
             l_pid: 0,
         };
-        fcntl(file, FcntlArg::F_OFD_GETLK(&mut wanted))?;
-        if wanted.l_type != libc::F_UNLCK as i16 {
+        fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+        if lock.l_type != libc::F_UNLCK as i16 {
             return Ok(true);
         }
     }

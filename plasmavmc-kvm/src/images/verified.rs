@@ -8,30 +8,30 @@ use plasmavmc_types::{Disk, DiskFormat};
 use serde_json::Value;
 
 use super::header::Qcow2Header;
-use super::probe::{read_problem, within_deadline};
+use super::probe::{read_problem, with_io_timeout};
 use super::{layers, node, read_head};
-use crate::argv::{Layer, Medium, Placed, image_nodes};
-use crate::refused::{Reason, Refused};
+use crate::argv::{ImageMedium, VmResources, VolumeLayer, image_nodes};
+use crate::refused::{PreflightError, PreflightReason};
 
 /// A disk in which no layer and no backing image can make QEMU open another file.
 #[derive(Debug, Clone)]
 pub struct VerifiedDisk {
     disk: Disk,
-    placed: Placed,
+    resources: VmResources,
 }
 
 impl VerifiedDisk {
-    /// Checks the headers, also of a disk that is in use. Finds the sealed layers, unless `placed` names them.
-    pub async fn check(disk: &Disk, placed: &Placed) -> Result<Self, Refused> {
-        let field = field_of(disk);
-        let refuse = |reason| Refused::new(field.as_str(), reason);
-        let (path, medium) = placed.resolve(&field, &disk.location)?;
-        let mut layers = placed.layers(&disk.location).to_vec();
+    /// Checks the headers, also of a disk that is in use. Finds the sealed layers, unless `resources` names them.
+    pub async fn check(disk: &Disk, resources: &VmResources) -> Result<Self, PreflightError> {
+        let field = field_path(disk);
+        let refuse = |reason| PreflightError::new(field.as_str(), reason);
+        let (path, medium) = resources.resolve(&field, &disk.location)?;
+        let mut layers = resources.layers(&disk.location).to_vec();
         let mut qcow2_files = Vec::new();
         if disk.format == DiskFormat::Qcow2 {
-            if layers.is_empty() && medium == Medium::File && disk.location.is_volume() {
+            if layers.is_empty() && medium == ImageMedium::File && disk.location.is_volume() {
                 let volume = path.to_owned();
-                let found = within_deadline(path, move || layers::read(&volume)).await;
+                let found = with_io_timeout(path, move || layers::read_chain(&volume)).await;
                 layers = found
                     .map_err(refuse)?
                     .map_err(|error| refuse(read_problem(path, &error)))?;
@@ -40,47 +40,47 @@ impl VerifiedDisk {
             qcow2_files.extend(layers.iter().skip(1).map(|layer| layer.path.clone()));
         }
         for image in disk.backing.iter().filter(|image| image.format == DiskFormat::Qcow2) {
-            qcow2_files.push(placed.resolve(&field, &image.location)?.0.to_owned());
+            qcow2_files.push(resources.resolve(&field, &image.location)?.0.to_owned());
         }
-        let checked = within_deadline(path, move || qcow2_files.iter().try_for_each(|file| check_header(file)));
+        let checked = with_io_timeout(path, move || qcow2_files.iter().try_for_each(|file| check_header(file)));
         checked.await.flatten().map_err(refuse)?;
         Ok(Self {
             disk: disk.clone(),
-            placed: placed.with_files(&disk.location, path, &layers),
+            resources: resources.with_files(&disk.location, path, &layers),
         })
     }
 
     /// The file that the guest writes, then the sealed layers, newest first. Empty unless the disk is a qcow2 volume.
-    pub fn layers(&self) -> &[Layer] {
-        self.placed.layers(&self.disk.location)
+    pub fn layers(&self) -> &[VolumeLayer] {
+        self.resources.layers(&self.disk.location)
     }
 
     /// The arguments of `--blockdev`. The last node, [`crate::argv::disk_node`], has the disk's content.
-    pub fn block_nodes(&self) -> Result<Vec<Value>, Refused> {
-        image_nodes(&self.disk, &self.placed)
+    pub fn block_nodes(&self) -> Result<Vec<Value>, PreflightError> {
+        image_nodes(&self.disk, &self.resources)
     }
 
     /// The file name for `qemu-img`, which names all layers and images with their formats.
-    pub fn qemu_img_name(&self) -> Result<String, Refused> {
-        let (disk, field) = (&self.disk, field_of(&self.disk));
+    pub fn qemu_img_name(&self) -> Result<String, PreflightError> {
+        let (disk, field) = (&self.disk, field_path(&self.disk));
         let mut below = Value::Null;
         for image in disk.backing.iter().rev() {
-            let (path, medium) = self.placed.resolve(&field, &image.location)?;
+            let (path, medium) = self.resources.resolve(&field, &image.location)?;
             below = node(&field, path, image.format, medium, below)?;
         }
         for sealed in self.layers().iter().skip(1).rev() {
-            below = node(&field, &sealed.path, disk.format, Medium::File, below)?;
+            below = node(&field, &sealed.path, disk.format, ImageMedium::File, below)?;
         }
-        let (path, medium) = self.placed.resolve(&field, &disk.location)?;
+        let (path, medium) = self.resources.resolve(&field, &disk.location)?;
         Ok(format!("json:{}", node(&field, path, disk.format, medium, below)?))
     }
 }
 
-fn field_of(disk: &Disk) -> String {
+fn field_path(disk: &Disk) -> String {
     format!("disks[{}]", disk.name)
 }
 
-fn check_header(file: &Path) -> Result<(), Reason> {
+fn check_header(file: &Path) -> Result<(), PreflightReason> {
     let head = read_head(file).map_err(|error| read_problem(file, &error))?;
-    Qcow2Header::checked(file, &head).map(drop)
+    Qcow2Header::parse_checked(file, &head).map(drop)
 }

@@ -10,11 +10,12 @@ use plasmavmc_types::{Disk, DiskBus, Nic, ShortName, VmSpec};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::context::MachineContext;
 use super::error::MachineError;
-use super::hands::Hands;
-use super::{Action, patience};
+use super::{MachineAction, timeouts};
 use crate::argv::{
-    PlacedImage, PluggedKind, disk_device_id, disk_nodes_of, drive_node, netdev_id, nic_device_id, plug_disk, plug_nic,
+    HotplugKind, ResolvedImage, disk_device_id, disk_node_names, drive_node, netdev_id, nic_device_id, plug_disk,
+    plug_nic,
 };
 use crate::qmp::{EventsError, Qmp};
 use crate::runtime::{RuntimeDirectory, StartRecord};
@@ -22,18 +23,18 @@ use crate::runtime::{RuntimeDirectory, StartRecord};
 const MIB: u64 = 1024 * 1024;
 
 /// A VM's record while a change is made to it.
-pub struct Ledger {
+pub struct RecordEditor {
     pub directory: Arc<RuntimeDirectory>,
     pub record: StartRecord,
 }
 
-impl Ledger {
+impl RecordEditor {
     pub(super) fn write(&self) -> Result<(), MachineError> {
         Ok(self.directory.write_record(&self.record)?)
     }
 
     /// Restores the previous record after a failed change. The changed record may already have been written.
-    fn settle(&mut self, before: StartRecord, done: Result<(), MachineError>) -> Result<(), MachineError> {
+    fn revert_on_error(&mut self, before: StartRecord, done: Result<(), MachineError>) -> Result<(), MachineError> {
         if done.is_err() && self.record != before {
             self.record = before;
             // A server that reads the record later compares it with QEMU.
@@ -51,25 +52,25 @@ impl Ledger {
 }
 
 pub async fn add_disk(
-    hands: &Hands,
-    ledger: &mut Ledger,
+    context: &MachineContext,
+    editor: &mut RecordEditor,
     disk: Disk,
-    images: Vec<PlacedImage>,
+    images: Vec<ResolvedImage>,
 ) -> Result<(), MachineError> {
-    let qmp = hands.qmp(Action::Devices)?;
-    let before = ledger.record.clone();
-    let added = try_add_disk(qmp, ledger, disk, images).await;
-    ledger.settle(before, added)
+    let qmp = context.qmp(MachineAction::Devices)?;
+    let before = editor.record.clone();
+    let added = try_add_disk(qmp, editor, disk, images).await;
+    editor.revert_on_error(before, added)
 }
 
 async fn try_add_disk(
     qmp: &Qmp,
-    ledger: &mut Ledger,
+    editor: &mut RecordEditor,
     disk: Disk,
-    images: Vec<PlacedImage>,
+    images: Vec<ResolvedImage>,
 ) -> Result<(), MachineError> {
-    require_new(&ledger.record.spec, &disk.name)?;
-    let record = &mut ledger.record;
+    check_name_unused(&editor.record.spec, &disk.name)?;
+    let record = &mut editor.record;
     let has_scsi = record.spec.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
     // A volume that the VM had before may have other layers by now.
     record
@@ -78,14 +79,14 @@ async fn try_add_disk(
         .retain(|old| !images.iter().any(|new| new.location == old.location));
     record.placed.images.extend(images);
     let plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
-    ledger.edit(|fields| fields.disks.push(disk.clone()))?;
-    ledger.write()?;
+    editor.edit(|fields| fields.disks.push(disk.clone()))?;
+    editor.write()?;
     let added = async {
         for node in &plug.nodes {
-            qmp.execute_raw("blockdev-add", node.clone(), patience::DISK_COMMAND)
+            qmp.execute_raw("blockdev-add", node.clone(), timeouts::DISK_COMMAND)
                 .await?;
         }
-        qmp.execute_raw("device_add", plug.device.clone(), patience::COMMAND)
+        qmp.execute_raw("device_add", plug.device.clone(), timeouts::COMMAND)
             .await
     };
     if let Err(error) = added.await {
@@ -93,43 +94,47 @@ async fn try_add_disk(
         // fine.
         for node in plug.nodes.iter().rev() {
             let name = json!({ "node-name": node.get("node-name") });
-            let _ = qmp.execute_raw("blockdev-del", name, patience::DISK_COMMAND).await;
+            let _ = qmp.execute_raw("blockdev-del", name, timeouts::DISK_COMMAND).await;
         }
         return Err(error.into());
     }
     Ok(())
 }
 
-pub async fn remove_disk(hands: &Hands, ledger: &mut Ledger, name: &ShortName) -> Result<(), MachineError> {
-    let qmp = hands.qmp(Action::Devices)?;
-    let disks = &ledger.record.spec.disks;
+pub async fn remove_disk(
+    context: &MachineContext,
+    editor: &mut RecordEditor,
+    name: &ShortName,
+) -> Result<(), MachineError> {
+    let qmp = context.qmp(MachineAction::Devices)?;
+    let disks = &editor.record.spec.disks;
     let Some(disk) = disks.iter().find(|disk| disk.name == *name).cloned() else {
-        return Err(no_such("disk", name));
+        return Err(no_such_device("disk", name));
     };
     unplug(qmp, &disk_device_id(name)).await?;
     close_nodes(qmp, &disk).await?;
-    ledger.record.slots.release(PluggedKind::Disk, name);
-    ledger.edit(|fields| {
+    editor.record.slots.release(HotplugKind::Disk, name);
+    editor.edit(|fields| {
         fields.disks.retain(|disk| disk.name != *name);
         fields.boot_order.retain(|device| device != name);
     })?;
-    ledger.write()
+    editor.write()
 }
 
 async fn close_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
-    for node in nodes_of(qmp, disk).await? {
+    for node in open_nodes(qmp, disk).await? {
         // Its layers lie between the disk and its images.
-        crate::layers::end_merge(qmp, &disk.name).await?;
-        qmp.execute_raw("blockdev-del", json!({ "node-name": node }), patience::DISK_COMMAND)
+        crate::layers::cancel_merge(qmp, &disk.name).await?;
+        qmp.execute_raw("blockdev-del", json!({ "node-name": node }), timeouts::DISK_COMMAND)
             .await?;
     }
-    Ok(crate::layers::end_merge(qmp, &disk.name).await?)
+    Ok(crate::layers::cancel_merge(qmp, &disk.name).await?)
 }
 
 /// The block nodes of a disk that QEMU has, starting with the one that the guest sees.
-async fn nodes_of(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
+async fn open_nodes(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
     let answer = qmp
-        .execute_raw("query-named-block-nodes", json!({ "flat": true }), patience::COMMAND)
+        .execute_raw("query-named-block-nodes", json!({ "flat": true }), timeouts::COMMAND)
         .await?;
     let present: Vec<&str> = answer
         .as_array()
@@ -137,45 +142,50 @@ async fn nodes_of(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
         .flatten()
         .filter_map(|node| node.get("node-name")?.as_str())
         .collect();
-    let ours = disk_nodes_of(disk);
+    let ours = disk_node_names(disk);
     Ok(ours
         .into_iter()
         .filter(|node| present.contains(&node.as_str()))
         .collect())
 }
 
-pub async fn add_nic(hands: &Hands, ledger: &mut Ledger, nic: Nic, taps: Vec<OwnedFd>) -> Result<(), MachineError> {
-    let qmp = hands.qmp(Action::Devices)?;
-    let before = ledger.record.clone();
-    let added = try_add_nic(qmp, ledger, nic, taps).await;
-    ledger.settle(before, added)
+pub async fn add_nic(
+    context: &MachineContext,
+    editor: &mut RecordEditor,
+    nic: Nic,
+    taps: Vec<OwnedFd>,
+) -> Result<(), MachineError> {
+    let qmp = context.qmp(MachineAction::Devices)?;
+    let before = editor.record.clone();
+    let added = try_add_nic(qmp, editor, nic, taps).await;
+    editor.revert_on_error(before, added)
 }
 
-async fn try_add_nic(qmp: &Qmp, ledger: &mut Ledger, nic: Nic, taps: Vec<OwnedFd>) -> Result<(), MachineError> {
-    require_new(&ledger.record.spec, &nic.name)?;
+async fn try_add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<OwnedFd>) -> Result<(), MachineError> {
+    check_name_unused(&editor.record.spec, &nic.name)?;
     let names: Vec<String> = (0..taps.len())
         .map(|queue| format!("tap{queue}-{}", nic.name))
         .collect();
-    let record = &mut ledger.record;
+    let record = &mut editor.record;
     let plug = plug_nic(&record.spec.machine, &mut record.slots, &nic, &names)?;
-    ledger.edit(|fields| fields.nics.push(nic.clone()))?;
-    ledger.write()?;
+    editor.edit(|fields| fields.nics.push(nic.clone()))?;
+    editor.write()?;
     let added = async {
         for (name, tap) in names.iter().zip(taps) {
-            qmp.getfd(name, tap, patience::COMMAND).await?;
+            qmp.getfd(name, tap, timeouts::COMMAND).await?;
         }
-        qmp.execute_raw("netdev_add", plug.netdev, patience::COMMAND).await?;
-        qmp.execute_raw("device_add", plug.device, patience::COMMAND).await
+        qmp.execute_raw("netdev_add", plug.netdev, timeouts::COMMAND).await?;
+        qmp.execute_raw("device_add", plug.device, timeouts::COMMAND).await
     };
     if let Err(error) = added.await {
         let _ = qmp
-            .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), patience::COMMAND)
+            .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), timeouts::COMMAND)
             .await;
         // A tap exists as long as one of its descriptors is open. If the card already owns the descriptor, QEMU
         // refuses, which is fine.
         for name in names {
             let _ = qmp
-                .execute_raw("closefd", json!({ "fdname": name }), patience::COMMAND)
+                .execute_raw("closefd", json!({ "fdname": name }), timeouts::COMMAND)
                 .await;
         }
         return Err(error.into());
@@ -183,27 +193,31 @@ async fn try_add_nic(qmp: &Qmp, ledger: &mut Ledger, nic: Nic, taps: Vec<OwnedFd
     Ok(())
 }
 
-pub async fn remove_nic(hands: &Hands, ledger: &mut Ledger, name: &ShortName) -> Result<(), MachineError> {
-    let qmp = hands.qmp(Action::Devices)?;
-    if !ledger.record.spec.nics.iter().any(|nic| nic.name == *name) {
-        return Err(no_such("network card", name));
+pub async fn remove_nic(
+    context: &MachineContext,
+    editor: &mut RecordEditor,
+    name: &ShortName,
+) -> Result<(), MachineError> {
+    let qmp = context.qmp(MachineAction::Devices)?;
+    if !editor.record.spec.nics.iter().any(|nic| nic.name == *name) {
+        return Err(no_such_device("network card", name));
     }
     unplug(qmp, &nic_device_id(name)).await?;
-    qmp.execute_raw("netdev_del", json!({ "id": netdev_id(name) }), patience::COMMAND)
+    qmp.execute_raw("netdev_del", json!({ "id": netdev_id(name) }), timeouts::COMMAND)
         .await?;
-    ledger.record.slots.release(PluggedKind::Nic, name);
-    ledger.edit(|fields| {
+    editor.record.slots.release(HotplugKind::Nic, name);
+    editor.edit(|fields| {
         fields.nics.retain(|nic| nic.name != *name);
         fields.boot_order.retain(|device| device != name);
     })?;
-    ledger.write()
+    editor.write()
 }
 
 /// Removes devices from a record that QEMU does not have: a server died after it wrote the record and before QEMU got
 /// the command.
-pub async fn forget_missing(qmp: &Qmp, ledger: &mut Ledger) -> Result<(), MachineError> {
+pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), MachineError> {
     let present = present_devices(qmp).await?;
-    let spec = ledger.record.spec.clone();
+    let spec = editor.record.spec.clone();
     let lost_disks = spec
         .disks
         .iter()
@@ -217,38 +231,38 @@ pub async fn forget_missing(qmp: &Qmp, ledger: &mut Ledger) -> Result<(), Machin
         return Ok(());
     }
     for disk in &lost_disks {
-        tracing::warn!(vm = %ledger.record.id, disk = %disk.name, "device is in the runtime record but not in QEMU");
+        tracing::warn!(vm = %editor.record.id, disk = %disk.name, "device is in the runtime record but not in QEMU");
         close_nodes(qmp, disk).await?;
-        ledger.record.slots.release(PluggedKind::Disk, &disk.name);
+        editor.record.slots.release(HotplugKind::Disk, &disk.name);
     }
     for nic in &lost_nics {
-        tracing::warn!(vm = %ledger.record.id, nic = %nic.name, "device is in the runtime record but not in QEMU");
+        tracing::warn!(vm = %editor.record.id, nic = %nic.name, "device is in the runtime record but not in QEMU");
         // QEMU refuses this if the host's side was never added either.
         let _ = qmp
-            .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), patience::COMMAND)
+            .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), timeouts::COMMAND)
             .await;
-        ledger.record.slots.release(PluggedKind::Nic, &nic.name);
+        editor.record.slots.release(HotplugKind::Nic, &nic.name);
     }
     let is_lost = |name: &ShortName| {
         lost_disks.iter().any(|disk| disk.name == *name) || lost_nics.iter().any(|nic| nic.name == *name)
     };
-    ledger.edit(|fields| {
+    editor.edit(|fields| {
         fields.disks.retain(|disk| !is_lost(&disk.name));
         fields.nics.retain(|nic| !is_lost(&nic.name));
         fields.boot_order.retain(|name| !is_lost(name));
     })?;
-    ledger.write()
+    editor.write()
 }
 
 /// Asks the guest to release a device, and waits until it has.
 async fn unplug(qmp: &Qmp, device: &str) -> Result<(), MachineError> {
     let mut events = qmp.events();
-    let deadline = Instant::now() + patience::UNPLUG;
+    let deadline = Instant::now() + timeouts::UNPLUG;
     let not_released = || MachineError::NotReleased {
         device: device.to_owned(),
-        within: patience::UNPLUG,
+        timeout: timeouts::UNPLUG,
     };
-    qmp.execute_raw("device_del", json!({ "id": device }), patience::COMMAND)
+    qmp.execute_raw("device_del", json!({ "id": device }), timeouts::COMMAND)
         .await?;
     loop {
         let event = match tokio::time::timeout_at(deadline, events.next()).await {
@@ -271,7 +285,7 @@ async fn unplug(qmp: &Qmp, device: &str) -> Result<(), MachineError> {
 /// The devices that have an id.
 async fn present_devices(qmp: &Qmp) -> Result<BTreeSet<String>, MachineError> {
     let answer = qmp
-        .execute_raw("qom-list", json!({ "path": "/machine/peripheral" }), patience::COMMAND)
+        .execute_raw("qom-list", json!({ "path": "/machine/peripheral" }), timeouts::COMMAND)
         .await?;
     let entries = answer.as_array().into_iter().flatten();
     Ok(entries
@@ -281,14 +295,14 @@ async fn present_devices(qmp: &Qmp) -> Result<BTreeSet<String>, MachineError> {
 
 /// Enlarges a disk. The guest sees the new size at once.
 pub async fn resize_disk(
-    hands: &Hands,
-    ledger: &mut Ledger,
+    context: &MachineContext,
+    editor: &mut RecordEditor,
     name: &ShortName,
     size_mb: u64,
 ) -> Result<(), MachineError> {
-    let qmp = hands.qmp(Action::Devices)?;
-    let Some(disk) = ledger.record.spec.disks.iter().find(|disk| disk.name == *name) else {
-        return Err(no_such("disk", name));
+    let qmp = context.qmp(MachineAction::Devices)?;
+    let Some(disk) = editor.record.spec.disks.iter().find(|disk| disk.name == *name) else {
+        return Err(no_such_device("disk", name));
     };
     if size_mb < disk.size_mb {
         return Err(MachineError::WouldShrink {
@@ -296,21 +310,21 @@ pub async fn resize_disk(
             have_mb: disk.size_mb,
         });
     }
-    let arguments = json!({ "node-name": drive_node(disk, &ledger.record.placed), "size": size_mb * MIB });
-    qmp.execute_raw("block_resize", arguments, patience::DISK_COMMAND)
+    let arguments = json!({ "node-name": drive_node(disk, &editor.record.placed), "size": size_mb * MIB });
+    qmp.execute_raw("block_resize", arguments, timeouts::DISK_COMMAND)
         .await?;
-    ledger.edit(|fields| {
+    editor.edit(|fields| {
         for disk in fields.disks.iter_mut().filter(|disk| disk.name == *name) {
             disk.size_mb = size_mb;
         }
     })?;
-    ledger.write()
+    editor.write()
 }
 
 /// A screenshot, as PNG.
-pub async fn screenshot(hands: &Hands, directory: &RuntimeDirectory) -> Result<Vec<u8>, MachineError> {
+pub async fn screenshot(context: &MachineContext, directory: &RuntimeDirectory) -> Result<Vec<u8>, MachineError> {
     const MAX_PICTURE_BYTES: u64 = 64 * MIB;
-    let qmp = hands.qmp(Action::Screenshot)?;
+    let qmp = context.qmp(MachineAction::Screenshot)?;
     let name = "screen.png";
     // In QEMU's working directory, because QEMU may run as another user who can write nowhere else.
     qmp.execute_raw(
@@ -322,7 +336,7 @@ pub async fn screenshot(hands: &Hands, directory: &RuntimeDirectory) -> Result<V
     Ok(directory.take_file(name, MAX_PICTURE_BYTES)?)
 }
 
-fn require_new(spec: &VmSpec, name: &ShortName) -> Result<(), MachineError> {
+fn check_name_unused(spec: &VmSpec, name: &ShortName) -> Result<(), MachineError> {
     let disks = spec.disks.iter().map(|disk| &disk.name);
     let cdroms = spec.cdroms.iter().map(|cdrom| &cdrom.name);
     let nics = spec.nics.iter().map(|nic| &nic.name);
@@ -333,9 +347,9 @@ fn require_new(spec: &VmSpec, name: &ShortName) -> Result<(), MachineError> {
     Ok(())
 }
 
-pub(super) fn no_such(what: &'static str, name: &ShortName) -> MachineError {
+pub(super) fn no_such_device(kind: &'static str, name: &ShortName) -> MachineError {
     MachineError::NoSuchDevice {
-        what,
+        kind,
         name: name.to_string(),
     }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::phase::{Action, NotNow};
+use super::phase::{MachineAction, PhaseError};
 use crate::channel::SocketError;
 use crate::guard_client::GuardClientError;
 use crate::qga::QgaError;
 use crate::qmp::{ConnectError, QmpError};
-use crate::refused::Refused;
+use crate::refused::PreflightError;
 use crate::runtime::RuntimeError;
 
 #[derive(Debug, thiserror::Error)]
@@ -16,42 +16,45 @@ pub enum MachineError {
     Layers(#[from] crate::layers::LayerError),
     /// The specification or the host does not allow it; nothing was created.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] PreflightError),
     #[error(transparent)]
-    Invalid(#[from] plasmavmc_types::Invalid),
+    Invalid(#[from] plasmavmc_types::ValidationError),
     #[error("{action} is not possible now: {reason}")]
-    NotNow { action: Action, reason: NotNow },
+    InvalidState { action: MachineAction, reason: PhaseError },
     #[error("{action} is not possible while {other} is in progress")]
-    Busy { action: Action, other: Action },
+    Busy {
+        action: MachineAction,
+        other: MachineAction,
+    },
     #[error("{action} was aborted: the VM is being killed")]
-    Overtaken { action: Action },
+    Aborted { action: MachineAction },
     /// The action was not begun.
     #[error(
         "{action} requires the guest agent, which is not responding: check that it is running in \
          the guest. If the guest hangs, 'plasmavmc vm reset' restarts it. Or use force, or set \
          the VM's agent policy to none"
     )]
-    AgentSilent {
-        action: Action,
+    AgentUnresponsive {
+        action: MachineAction,
         #[source]
         source: QgaError,
     },
     /// The action was not begun.
     #[error("{action} requires a guest that can shut down: {problem}; {remedy}; or use force")]
-    NoShutdown {
-        action: Action,
+    CannotShutDown {
+        action: MachineAction,
         problem: String,
         remedy: String,
     },
     #[error("the guest did not power off within {:.2} s; it might still be shutting down. Use force \
-         to stop it now", within.as_secs_f32())]
-    DidNotPowerOff { within: Duration },
-    #[error("the guest did not release {device} within {} s; the device remains attached", within.as_secs_f32())]
-    NotReleased { device: String, within: Duration },
+         to stop it now", timeout.as_secs_f32())]
+    DidNotPowerOff { timeout: Duration },
+    #[error("the guest did not release {device} within {} s; the device remains attached", timeout.as_secs_f32())]
+    NotReleased { device: String, timeout: Duration },
     #[error("{0}")]
     Migration(String),
-    #[error("{what} {name:?} not found in this VM")]
-    NoSuchDevice { what: &'static str, name: String },
+    #[error("{kind} {name:?} not found in this VM")]
+    NoSuchDevice { kind: &'static str, name: String },
     #[error("device {name:?} already exists")]
     DeviceExists { name: String },
     #[error("{name} is {have_mb} MB; a disk cannot shrink")]
@@ -60,16 +63,16 @@ pub enum MachineError {
     Qmp(#[from] QmpError),
     #[error("guest agent command failed")]
     Agent(#[from] QgaError),
-    #[error("cannot connect to QEMU; its output: {said}")]
+    #[error("cannot connect to QEMU; its output: {output}")]
     Monitor {
         #[source]
         source: ConnectError,
-        said: String,
+        output: String,
     },
-    #[error("QEMU exited before the guest started: {said}")]
-    EndedAtStart { said: String },
-    #[error("the process did not exit within {} s of being killed: the storage might be unresponsive", within.as_secs_f32())]
-    NotDying { within: Duration },
+    #[error("QEMU exited before the guest started: {output}")]
+    ExitedAtStart { output: String },
+    #[error("the process did not exit within {} s of being killed: the storage might be unresponsive", timeout.as_secs_f32())]
+    KillTimedOut { timeout: Duration },
     #[error(transparent)]
     GuardClient(#[from] GuardClientError),
     #[error(transparent)]
@@ -81,7 +84,7 @@ pub enum MachineError {
 }
 
 /// QEMU's messages about a command line that it would refuse again. Any other error may be temporary.
-const REFUSALS: &[&str] = &[
+const PERMANENT_ERRORS: &[&str] = &[
     "CPU model",
     "unsupported machine type",
     "Invalid SMP CPUs",
@@ -91,8 +94,8 @@ const REFUSALS: &[&str] = &[
 ];
 
 /// Whether QEMU exited at its start because of its command line: another attempt would fail in the same way.
-pub fn is_refusal(said: &str) -> bool {
-    REFUSALS.iter().any(|words| said.contains(words))
+pub fn is_permanent_error(output: &str) -> bool {
+    PERMANENT_ERRORS.iter().any(|words| output.contains(words))
 }
 
 #[cfg(test)]
@@ -111,8 +114,8 @@ mod tests {
             ),
             ("qemu: could not load kernel '/nfs/k': Stale file handle\n", false),
         ];
-        for (said, expected) in table {
-            assert_eq!(is_refusal(said), expected, "{said}");
+        for (output, expected) in table {
+            assert_eq!(is_permanent_error(output), expected, "{output}");
         }
     }
 }

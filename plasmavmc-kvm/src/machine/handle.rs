@@ -4,68 +4,68 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::Key;
+use plasmavmc_guard::wire::ChildKey;
 use plasmavmc_types::{AgentPolicy, AllowedPorts, Cdrom, Disk, Nic, ShortName};
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
+use super::context::GuestChannels;
 use super::error::MachineError;
-use super::hands::Channels;
-use super::migration::{Description, Step};
-use super::{Action, MachineState, NotNow};
-use crate::argv::PlacedImage;
+use super::migration::{MachineDescription, MigrationCommand};
+use super::{MachineAction, MachineState, PhaseError};
+use crate::argv::ResolvedImage;
 use crate::channel::{SocketError, socket};
-use crate::qga::Agent;
+use crate::qga::QgaClient;
 
 /// A request to the task.
 #[derive(Debug)]
-pub(super) struct Order {
-    pub work: Work,
-    pub answer: oneshot::Sender<Result<Done, MachineError>>,
+pub(super) struct MachineRequest {
+    pub command: MachineCommand,
+    pub reply_to: oneshot::Sender<Result<ActionOutput, MachineError>>,
 }
 
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum MachineCommand {
     Cont,
     /// Without a policy, the one at the VM's start counts.
     Stop {
-        within: Duration,
+        timeout: Duration,
         policy: Option<AgentPolicy>,
     },
     Reboot {
-        within: Duration,
+        timeout: Duration,
         policy: Option<AgentPolicy>,
     },
     Reset,
     Pause,
     Resume,
     Kill,
-    Plug(Box<Plug>),
+    HotplugCommand(Box<HotplugCommand>),
     Screenshot,
-    Migrate(Step),
+    Migrate(MigrationCommand),
     /// The lease is about to expire: stop the guest, including its clocks.
     Freeze,
     /// The guard has stopped the process.
-    NoteFrozen,
+    MarkFrozen,
     /// Whether the guard now holds the process under the lease.
-    NoteLease(bool),
+    SetLeased(bool),
     /// The guard has resumed the process: let its guest continue.
     Thaw,
     /// Lend the monitor.
-    Monitor,
+    GetMonitor,
     /// Detach from the process, which keeps running.
     Close,
 }
 
 /// A change of devices. A limited disk or card is the one of the same name.
 #[derive(Debug)]
-pub enum Plug {
-    AddDisk { disk: Disk, images: Vec<PlacedImage> },
+pub enum HotplugCommand {
+    AddDisk { disk: Disk, images: Vec<ResolvedImage> },
     RemoveDisk { name: ShortName },
     AddNic { nic: Nic, taps: Vec<OwnedFd> },
     RemoveNic { name: ShortName },
     ResizeDisk { name: ShortName, size_mb: u64 },
-    ChangeDisc { cdrom: Cdrom, images: Vec<PlacedImage> },
+    ChangeDisc { cdrom: Cdrom, images: Vec<ResolvedImage> },
     LimitDisk { disk: Disk },
     LimitNic { nic: Nic },
     AllowPorts { ports: Option<AllowedPorts> },
@@ -73,26 +73,31 @@ pub enum Plug {
 
 /// The result of an action.
 #[derive(Debug, Default)]
-pub(super) struct Done {
-    pub picture: Vec<u8>,
-    pub description: Option<Box<Description>>,
+pub(super) struct ActionOutput {
+    pub screenshot: Vec<u8>,
+    pub description: Option<Box<MachineDescription>>,
     pub monitor: Option<crate::qmp::Qmp>,
 }
 
-impl Work {
-    pub fn action(&self) -> Option<Action> {
+impl MachineCommand {
+    pub fn action(&self) -> Option<MachineAction> {
         Some(match self {
-            Work::Cont => Action::Cont,
-            Work::Stop { .. } => Action::Stop,
-            Work::Reboot { .. } => Action::Reboot,
-            Work::Reset => Action::Reset,
-            Work::Pause => Action::Pause,
-            Work::Resume => Action::Resume,
-            Work::Kill => Action::Kill,
-            Work::Plug(_) => Action::Devices,
-            Work::Screenshot => Action::Screenshot,
-            Work::Migrate(_) => Action::Migrate,
-            Work::Freeze | Work::NoteFrozen | Work::NoteLease(_) | Work::Thaw | Work::Monitor | Work::Close => {
+            MachineCommand::Cont => MachineAction::Cont,
+            MachineCommand::Stop { .. } => MachineAction::Stop,
+            MachineCommand::Reboot { .. } => MachineAction::Reboot,
+            MachineCommand::Reset => MachineAction::Reset,
+            MachineCommand::Pause => MachineAction::Pause,
+            MachineCommand::Resume => MachineAction::Resume,
+            MachineCommand::Kill => MachineAction::Kill,
+            MachineCommand::HotplugCommand(_) => MachineAction::Devices,
+            MachineCommand::Screenshot => MachineAction::Screenshot,
+            MachineCommand::Migrate(_) => MachineAction::Migrate,
+            MachineCommand::Freeze
+            | MachineCommand::MarkFrozen
+            | MachineCommand::SetLeased(_)
+            | MachineCommand::Thaw
+            | MachineCommand::GetMonitor
+            | MachineCommand::Close => {
                 return None;
             }
         })
@@ -100,7 +105,7 @@ impl Work {
 
     pub fn policy(&self) -> Option<AgentPolicy> {
         match self {
-            Work::Stop { policy, .. } | Work::Reboot { policy, .. } => *policy,
+            MachineCommand::Stop { policy, .. } | MachineCommand::Reboot { policy, .. } => *policy,
             _ => None,
         }
     }
@@ -109,10 +114,10 @@ impl Work {
 /// A machine. Clones refer to the same machine. When the last one is dropped, its task ends and QEMU keeps running.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    pub(super) key: Key,
-    pub(super) orders: mpsc::Sender<Order>,
+    pub(super) key: ChildKey,
+    pub(super) requests: mpsc::Sender<MachineRequest>,
     pub(super) state: watch::Receiver<MachineState>,
-    pub(super) channels: Arc<Channels>,
+    pub(super) channels: Arc<GuestChannels>,
     /// `None`: the one at its start.
     pub(super) policy: Option<AgentPolicy>,
 }
@@ -127,7 +132,7 @@ impl Machine {
         }
     }
 
-    pub fn key(&self) -> Key {
+    pub fn key(&self) -> ChildKey {
         self.key
     }
 
@@ -136,123 +141,130 @@ impl Machine {
         self.state.clone()
     }
 
-    pub fn agent(&self) -> &Agent {
+    pub fn agent(&self) -> &QgaClient {
         &self.channels.agent
     }
 
-    pub fn channels(&self) -> &Channels {
+    pub fn channels(&self) -> &GuestChannels {
         &self.channels
     }
 
     /// Keeps QEMU from ending for some seconds after its guest has powered off, or until the result is dropped. `None`:
     /// somebody else does.
-    pub fn delay_end(&self) -> Option<OwnedMutexGuard<()>> {
-        Arc::clone(&self.channels.end).try_lock_owned().ok()
+    pub fn delay_exit(&self) -> Option<OwnedMutexGuard<()>> {
+        Arc::clone(&self.channels.exit_lock).try_lock_owned().ok()
     }
 
     /// Keeps a user's pause from beginning until the result is dropped. For those who stop and resume the guest over
     /// another monitor.
     pub async fn delay_pause(&self) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.channels.pausing).lock_owned().await
+        Arc::clone(&self.channels.pause_lock).lock_owned().await
     }
 
     /// Lets the guest execute for the first time.
     pub async fn cont(&self) -> Result<(), MachineError> {
-        self.order(Work::Cont).await.map(drop)
+        self.request(MachineCommand::Cont).await.map(drop)
     }
 
     /// Asks the guest to power off. Returns when the process is gone, or with the reason why it is not. In the latter
     /// case the guest may still power off, and QEMU is ended as soon as it has.
-    pub async fn stop(&self, within: Duration) -> Result<(), MachineError> {
+    pub async fn stop(&self, timeout: Duration) -> Result<(), MachineError> {
         let policy = self.policy;
-        self.order(Work::Stop { within, policy }).await.map(drop)
+        self.request(MachineCommand::Stop { timeout, policy }).await.map(drop)
     }
 
     /// Asks the guest to power off and starts it again. Returns when it executes again.
-    pub async fn reboot(&self, within: Duration) -> Result<(), MachineError> {
+    pub async fn reboot(&self, timeout: Duration) -> Result<(), MachineError> {
         let policy = self.policy;
-        self.order(Work::Reboot { within, policy }).await.map(drop)
+        self.request(MachineCommand::Reboot { timeout, policy }).await.map(drop)
     }
 
     /// The reset button. A VM that a user has paused stays paused, and boots when it is resumed. A VM that has stopped
     /// by itself (panic, watchdog, a disk error) continues at once.
     pub async fn reset(&self) -> Result<(), MachineError> {
-        self.order(Work::Reset).await.map(drop)
+        self.request(MachineCommand::Reset).await.map(drop)
     }
 
     pub async fn pause(&self) -> Result<(), MachineError> {
-        self.order(Work::Pause).await.map(drop)
+        self.request(MachineCommand::Pause).await.map(drop)
     }
 
     pub async fn resume(&self) -> Result<(), MachineError> {
-        self.order(Work::Resume).await.map(drop)
+        self.request(MachineCommand::Resume).await.map(drop)
     }
 
     /// Stops the guest because the lease is about to expire. Returns before QEMU has done it: the guard stops the
     /// process in any case.
     pub async fn freeze(&self) -> Result<(), MachineError> {
-        self.order(Work::Freeze).await.map(drop)
+        self.request(MachineCommand::Freeze).await.map(drop)
     }
 
     /// Records that the guard has stopped the process.
-    pub async fn note_frozen(&self) -> Result<(), MachineError> {
-        self.order(Work::NoteFrozen).await.map(drop)
+    pub async fn mark_frozen(&self) -> Result<(), MachineError> {
+        self.request(MachineCommand::MarkFrozen).await.map(drop)
     }
 
     /// Records whether the guard now holds the process under the lease.
-    pub async fn note_lease(&self, is_leased: bool) -> Result<(), MachineError> {
-        self.order(Work::NoteLease(is_leased)).await.map(drop)
+    pub async fn set_leased(&self, is_leased: bool) -> Result<(), MachineError> {
+        self.request(MachineCommand::SetLeased(is_leased)).await.map(drop)
     }
 
     /// Lets the guest continue after [`Self::freeze`], once the guard has resumed the process. Returns when QEMU
     /// responds again and the guest executes, if it did before. A guest that a user has paused stays paused.
     pub async fn thaw(&self) -> Result<(), MachineError> {
-        self.order(Work::Thaw).await.map(drop)
+        self.request(MachineCommand::Thaw).await.map(drop)
     }
 
     /// Kills the VM without asking the guest. Returns when the process is gone.
     pub async fn kill(&self) -> Result<(), MachineError> {
-        self.order(Work::Kill).await.map(drop)
+        self.request(MachineCommand::Kill).await.map(drop)
     }
 
-    pub async fn plug(&self, plug: Plug) -> Result<(), MachineError> {
-        self.order(Work::Plug(Box::new(plug))).await.map(drop)
+    pub async fn change_devices(&self, plug: HotplugCommand) -> Result<(), MachineError> {
+        self.request(MachineCommand::HotplugCommand(Box::new(plug)))
+            .await
+            .map(drop)
     }
 
     /// A screenshot, as PNG.
     pub async fn screenshot(&self) -> Result<Vec<u8>, MachineError> {
-        self.order(Work::Screenshot).await.map(|done| done.picture)
+        self.request(MachineCommand::Screenshot)
+            .await
+            .map(|done| done.screenshot)
     }
 
     /// Detaches from the VM, which keeps running. Returns when its monitor is free for the next client.
     pub async fn close(self) {
         // An error means that the task has already ended.
-        let _ = self.order(Work::Close).await;
+        let _ = self.request(MachineCommand::Close).await;
     }
 
     /// Connects to the screen, which is a VNC server in QEMU.
-    pub fn screen(&self) -> Result<UnixStream, SocketError> {
-        let (path, qemu) = (&self.channels.screen, self.state.borrow().pid);
+    pub fn connect_vnc(&self) -> Result<UnixStream, SocketError> {
+        let (path, qemu) = (&self.channels.vnc_socket, self.state.borrow().pid);
         let screen = socket::connect(path)?;
-        let answers = screen.peer_cred().ok().and_then(|peer| peer.pid());
+        let peer_pid = screen.peer_cred().ok().and_then(|peer| peer.pid());
         // A guest that controls its QEMU could put the socket of another program there.
-        match answers == Some(qemu) {
+        match peer_pid == Some(qemu) {
             true => Ok(screen),
             false => Err(SocketError::Refused { path: path.clone() }),
         }
     }
 
-    pub(super) async fn order(&self, work: Work) -> Result<Done, MachineError> {
-        let action = work.action();
-        let (answer, answered) = oneshot::channel();
+    pub(super) async fn request(&self, command: MachineCommand) -> Result<ActionOutput, MachineError> {
+        let action = command.action();
+        let (reply_to, answered) = oneshot::channel();
         let closed = || match action {
-            Some(action) if self.state.borrow().phase.is_gone() => MachineError::NotNow {
+            Some(action) if self.state.borrow().phase.is_gone() => MachineError::InvalidState {
                 action,
-                reason: NotNow::Gone,
+                reason: PhaseError::Gone,
             },
             _ => MachineError::Closed,
         };
-        self.orders.send(Order { work, answer }).await.map_err(|_| closed())?;
+        self.requests
+            .send(MachineRequest { command, reply_to })
+            .await
+            .map_err(|_| closed())?;
         answered.await.unwrap_or_else(|_| Err(closed()))
     }
 }

@@ -8,18 +8,18 @@ use std::num::{NonZeroU32, NonZeroU64};
 use plasmavmc_types::{AllowedPorts, Disk, DiskBus, Nic, VmSpec};
 use serde_json::{Value, json};
 
-use super::devices::{self, Ledger, no_such};
+use super::context::MachineContext;
+use super::devices::{self, RecordEditor, no_such_device};
 use super::error::MachineError;
-use super::hands::Hands;
-use super::{Action, patience};
-use crate::argv::{PlacedImage, disk_device_id};
+use super::{MachineAction, timeouts};
+use crate::argv::{ResolvedImage, disk_device_id};
 use crate::qmp::Qmp;
 
 const MIB: u64 = 1024 * 1024;
 
 /// Sets the limits of all disks of a QEMU that has just started, or was taken over.
 pub async fn limit_disks(qmp: &Qmp, spec: &VmSpec) -> Result<(), MachineError> {
-    for disk in spec.disks.iter().filter(|disk| disk.is_limited()) {
+    for disk in spec.disks.iter().filter(|disk| disk.is_throttled()) {
         throttle(qmp, disk).await?;
     }
     Ok(())
@@ -27,63 +27,71 @@ pub async fn limit_disks(qmp: &Qmp, spec: &VmSpec) -> Result<(), MachineError> {
 
 /// Adds a disk, and then sets its limits. If only the second step fails, the record says that the disk has none.
 pub async fn add_disk(
-    hands: &Hands,
-    ledger: &mut Ledger,
+    context: &MachineContext,
+    editor: &mut RecordEditor,
     disk: Disk,
-    images: Vec<PlacedImage>,
+    images: Vec<ResolvedImage>,
 ) -> Result<(), MachineError> {
     let unlimited = Disk {
         iops: None,
         bandwidth_mb: None,
         ..disk.clone()
     };
-    devices::add_disk(hands, ledger, unlimited, images).await?;
-    match disk.is_limited() {
-        true => limit_disk(hands, ledger, &disk).await,
+    devices::add_disk(context, editor, unlimited, images).await?;
+    match disk.is_throttled() {
+        true => limit_disk(context, editor, &disk).await,
         false => Ok(()),
     }
 }
 
-/// Gives a disk the limits of `wanted`, which has the same name.
-pub async fn limit_disk(hands: &Hands, ledger: &mut Ledger, wanted: &Disk) -> Result<(), MachineError> {
-    let qmp = hands.qmp(Action::Devices)?;
-    let mut disks = ledger.record.spec.disks.iter();
-    let disk = disks.find(|disk| disk.name == wanted.name);
-    let known = disk.ok_or_else(|| no_such("disk", &wanted.name))?;
-    let limited = known.clone().limited_as(wanted);
+/// Gives a disk the limits of `desired`, which has the same name.
+pub async fn limit_disk(
+    context: &MachineContext,
+    editor: &mut RecordEditor,
+    desired: &Disk,
+) -> Result<(), MachineError> {
+    let qmp = context.qmp(MachineAction::Devices)?;
+    let mut disks = editor.record.spec.disks.iter();
+    let disk = disks.find(|disk| disk.name == desired.name);
+    let current = disk.ok_or_else(|| no_such_device("disk", &desired.name))?;
+    let limited = current.clone().with_limits_of(desired);
     throttle(qmp, &limited).await?;
-    ledger.edit(|fields| {
+    editor.edit(|fields| {
         for disk in fields.disks.iter_mut().filter(|disk| disk.name == limited.name) {
             *disk = limited.clone();
         }
     })?;
-    ledger.write()
+    editor.write()
 }
 
 /// Notes the limit of a network card, which the host enforces.
-pub fn note_limit(ledger: &mut Ledger, wanted: &Nic) -> Result<(), MachineError> {
-    ledger.edit(|fields| {
-        for nic in fields.nics.iter_mut().filter(|nic| nic.name == wanted.name) {
-            nic.bandwidth_mb = wanted.bandwidth_mb;
+pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), MachineError> {
+    editor.edit(|fields| {
+        for nic in fields.nics.iter_mut().filter(|nic| nic.name == desired.name) {
+            nic.bandwidth_mb = desired.bandwidth_mb;
         }
     })?;
-    ledger.write()
+    editor.write()
 }
 
 /// Notes the ports at which the VM accepts connections. The host enforces this, too.
-pub fn note_ports(ledger: &mut Ledger, ports: Option<AllowedPorts>) -> Result<(), MachineError> {
-    ledger.edit(|fields| fields.allowed_ports = ports)?;
-    ledger.write()
+pub fn record_allowed_ports(editor: &mut RecordEditor, ports: Option<AllowedPorts>) -> Result<(), MachineError> {
+    editor.edit(|fields| fields.allowed_ports = ports)?;
+    editor.write()
 }
 
 async fn throttle(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
-    qmp.execute_raw("block_set_io_throttle", throttling(disk), patience::DISK_COMMAND)
-        .await?;
+    qmp.execute_raw(
+        "block_set_io_throttle",
+        throttle_arguments(disk),
+        timeouts::DISK_COMMAND,
+    )
+    .await?;
     Ok(())
 }
 
 /// QEMU wants all six numbers. 0 means no limit.
-fn throttling(disk: &Disk) -> Value {
+fn throttle_arguments(disk: &Disk) -> Value {
     let device = disk_device_id(&disk.name);
     // A virtio-blk device consists of two, and the inner one has the disk.
     let id = match disk.bus {

@@ -21,12 +21,12 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::context::{MachineContext, query_status};
 use super::error::MachineError;
-use super::handle::{Done, Machine, Work};
-use super::hands::{Hands, query_status};
-use super::{Action, act, patience};
-use crate::argv::{Accelerator, Incoming, disk_device_id};
-use crate::qmp::{Events, Qmp};
+use super::handle::{ActionOutput, Machine, MachineCommand};
+use super::{MachineAction, actions, timeouts};
+use crate::argv::{Accelerator, IncomingLayout, disk_device_id};
+use crate::qmp::{Qmp, QmpEvents};
 use crate::runtime::StartRecord;
 
 const MIB: u64 = 1024 * 1024;
@@ -34,22 +34,22 @@ const MIB: u64 = 1024 * 1024;
 const UNLIMITED_MB: u64 = 1 << 20;
 /// The name under which QEMU knows the socket.
 const SOCKET: &str = "migration";
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A migration that has sent nothing for so long has failed.
-const STALLED: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// QEMU pauses the guest once it expects to send the rest within the first of these times. If the guest changes its
 /// memory too fast for that, the limit doubles every few passes, up to the second.
-const PAUSE_MS: [u64; 2] = [30, 1920];
+const DOWNTIME_RANGE_MS: [u64; 2] = [30, 1920];
 const PASSES_PER_LIMIT: u64 = 2;
 /// With the longest pause, while QEMU slows the guest down more and more.
 const LAST_PASSES: u64 = 10;
 
 /// What another host has to know to start a QEMU that can take the memory of this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Description {
+pub struct MachineDescription {
     /// With the devices that were added and removed since the start.
     pub spec: VmSpec,
-    pub incoming: Incoming,
+    pub incoming: IncomingLayout,
     pub accelerator: Accelerator,
     /// With KVM, it is that of the host for every CPU model.
     vendor: String,
@@ -57,9 +57,9 @@ pub struct Description {
     features: BTreeMap<String, u64>,
 }
 
-impl Description {
+impl MachineDescription {
     /// Why a guest that runs in this QEMU could crash in the other one. QEMU itself does not check this.
-    pub fn obstacle_in(&self, other: &Self) -> Option<String> {
+    pub fn incompatibility(&self, other: &Self) -> Option<String> {
         if self.accelerator != other.accelerator {
             return Some("only one of the two hosts uses KVM for this VM".to_owned());
         }
@@ -87,16 +87,16 @@ impl Description {
 
 /// How to send the memory.
 #[derive(Debug)]
-pub struct Outgoing {
+pub struct OutgoingMigration {
     pub socket: OwnedFd,
     pub bandwidth_mb: Option<NonZeroU64>,
-    pub progress: watch::Sender<Progress>,
+    pub progress: watch::Sender<MigrationStats>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Progress {
+pub struct MigrationStats {
     pub sent_mb: u64,
-    pub left_mb: u64,
+    pub remaining_mb: u64,
     pub rate_mb: u64,
     /// How often QEMU has looked for what the guest has changed.
     pub passes: u64,
@@ -105,70 +105,75 @@ pub struct Progress {
 }
 
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum MigrationCommand {
     Describe,
     Receive(OwnedFd),
-    Send(Outgoing),
-    Arrive,
-    Stay,
+    Send(OutgoingMigration),
+    ResumeDestination,
+    ResumeSource,
 }
 
 impl Machine {
     /// Waits for a short action first, such as a screenshot.
-    async fn migrate(&self, step: Step) -> Result<Done, MachineError> {
+    async fn migrate(&self, step: MigrationCommand) -> Result<ActionOutput, MachineError> {
         let mut state = self.state();
         // If it stays busy, the order says with what.
-        let _ = timeout(patience::COMMAND, state.wait_for(|state| state.action.is_none())).await;
-        self.order(Work::Migrate(step)).await
+        let _ = timeout(timeouts::COMMAND, state.wait_for(|state| state.action.is_none())).await;
+        self.request(MachineCommand::Migrate(step)).await
     }
 
-    pub async fn describe(&self) -> Result<Description, MachineError> {
-        let done = self.migrate(Step::Describe).await?;
+    pub async fn describe(&self) -> Result<MachineDescription, MachineError> {
+        let done = self.migrate(MigrationCommand::Describe).await?;
         done.description.map(|it| *it).ok_or(MachineError::Closed)
     }
 
     /// Lets a QEMU that was started with [`crate::argv::Placed::incoming`] read the memory. It does so only once, and
     /// ends if that fails.
     pub async fn receive(&self, socket: OwnedFd) -> Result<(), MachineError> {
-        self.migrate(Step::Receive(socket)).await.map(drop)
+        self.migrate(MigrationCommand::Receive(socket)).await.map(drop)
     }
 
     /// Returns when the other QEMU has all memory. The guest stands still then, and its disks are flushed and unlocked.
-    pub async fn send(&self, outgoing: Outgoing) -> Result<(), MachineError> {
-        self.migrate(Step::Send(outgoing)).await.map(drop)
+    pub async fn send(&self, outgoing: OutgoingMigration) -> Result<(), MachineError> {
+        self.migrate(MigrationCommand::Send(outgoing)).await.map(drop)
     }
 
     /// Lets a guest go on whose memory was received.
-    pub async fn arrive(&self) -> Result<(), MachineError> {
-        self.migrate(Step::Arrive).await.map(drop)
+    pub async fn resume_destination(&self) -> Result<(), MachineError> {
+        self.migrate(MigrationCommand::ResumeDestination).await.map(drop)
     }
 
     /// Lets a guest go on whose memory was sent.
-    pub async fn stay(&self) -> Result<(), MachineError> {
-        self.migrate(Step::Stay).await.map(drop)
+    pub async fn resume_source(&self) -> Result<(), MachineError> {
+        self.migrate(MigrationCommand::ResumeSource).await.map(drop)
     }
 }
 
-pub(super) async fn carry_out(hands: &Hands, record: &StartRecord, step: Step) -> Result<Done, MachineError> {
-    let qmp = hands.qmp(Action::Migrate)?;
-    let mut done = Done::default();
+pub(super) async fn execute(
+    context: &MachineContext,
+    record: &StartRecord,
+    step: MigrationCommand,
+) -> Result<ActionOutput, MachineError> {
+    let qmp = context.qmp(MachineAction::Migrate)?;
+    let mut done = ActionOutput::default();
     match step {
-        Step::Describe => done.description = Some(Box::new(describe(qmp, record).await?)),
-        Step::Receive(socket) => begin(qmp, "migrate-incoming", socket).await?,
-        Step::Send(outgoing) => send(qmp, outgoing).await?,
-        Step::Arrive => go_on(hands, QemuRunState::Paused).await?,
-        Step::Stay => go_on(hands, QemuRunState::PostMigrate).await?,
+        MigrationCommand::Describe => done.description = Some(Box::new(describe(qmp, record).await?)),
+        MigrationCommand::Receive(socket) => begin(qmp, "migrate-incoming", socket).await?,
+        MigrationCommand::Send(outgoing) => send(qmp, outgoing).await?,
+        MigrationCommand::ResumeDestination => resume_guest(context, QemuRunState::Paused).await?,
+        MigrationCommand::ResumeSource => resume_guest(context, QemuRunState::PostMigrate).await?,
     }
     Ok(done)
 }
 
-async fn ask(qmp: &Qmp, command: &str, arguments: Value) -> Result<Value, MachineError> {
-    Ok(qmp.execute_raw(command, arguments, patience::DISK_COMMAND).await?)
+async fn qmp_command(qmp: &Qmp, command: &str, arguments: Value) -> Result<Value, MachineError> {
+    Ok(qmp.execute_raw(command, arguments, timeouts::DISK_COMMAND).await?)
 }
 
-async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, MachineError> {
-    let get =
-        async |path: &str, property: &str| ask(qmp, "qom-get", json!({ "path": path, "property": property })).await;
+async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<MachineDescription, MachineError> {
+    let get = async |path: &str, property: &str| {
+        qmp_command(qmp, "qom-get", json!({ "path": path, "property": property })).await
+    };
     let unexpected = |what: &str| MachineError::Migration(format!("QEMU did not report its {what}"));
     let machine = get("/machine", "type").await?;
     let machine = machine.as_str().and_then(|name| name.strip_suffix("-machine"));
@@ -182,7 +187,7 @@ async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, Machin
         let id = serde_json::from_value(id).map_err(|_| unexpected("SCSI IDs"))?;
         scsi_ids.insert(disk.name.clone(), id);
     }
-    let processors = ask(qmp, "query-cpus-fast", json!({})).await?;
+    let processors = qmp_command(qmp, "query-cpus-fast", json!({})).await?;
     let first = processors[0]["qom-path"]
         .as_str()
         .ok_or_else(|| unexpected("processors"))?;
@@ -193,9 +198,9 @@ async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, Machin
         let register = word["cpuid-register"].as_str()?;
         Some((format!("{:#x}.{}.{register}", leaf?, subleaf.unwrap_or(0)), bits?))
     };
-    Ok(Description {
+    Ok(MachineDescription {
         spec: record.spec.clone(),
-        incoming: Incoming {
+        incoming: IncomingLayout {
             machine: machine.ok_or_else(|| unexpected("machine type"))?.to_owned(),
             cpu_model: record.host.cpu_model.clone(),
             slots: record.slots.clone(),
@@ -214,59 +219,63 @@ async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, Machin
 async fn begin(qmp: &Qmp, command: &str, socket: OwnedFd) -> Result<(), MachineError> {
     // Without the return path, the source reports success although the destination has loaded nothing. Without the late
     // activation, the destination locks the disks before it owns them.
-    let wanted = ["events", "return-path", "late-block-activate", "auto-converge"];
-    let wanted = wanted.map(|capability| json!({ "capability": capability, "state": true }));
-    ask(qmp, "migrate-set-capabilities", json!({ "capabilities": wanted })).await?;
-    qmp.getfd(SOCKET, socket, patience::COMMAND).await?;
-    ask(qmp, command, json!({ "uri": format!("fd:{SOCKET}") })).await?;
+    let capabilities = ["events", "return-path", "late-block-activate", "auto-converge"];
+    let capabilities = capabilities.map(|capability| json!({ "capability": capability, "state": true }));
+    qmp_command(qmp, "migrate-set-capabilities", json!({ "capabilities": capabilities })).await?;
+    qmp.getfd(SOCKET, socket, timeouts::COMMAND).await?;
+    qmp_command(qmp, command, json!({ "uri": format!("fd:{SOCKET}") })).await?;
     Ok(())
 }
 
-async fn send(qmp: &Qmp, outgoing: Outgoing) -> Result<(), MachineError> {
+async fn send(qmp: &Qmp, outgoing: OutgoingMigration) -> Result<(), MachineError> {
     let parameters = json!({
         "max-bandwidth": outgoing.bandwidth_mb.map_or(UNLIMITED_MB, |limit| limit.get().min(UNLIMITED_MB)) * MIB,
-        "downtime-limit": PAUSE_MS[0],
+        "downtime-limit": DOWNTIME_RANGE_MS[0],
         "cpu-throttle-initial": 30,
         "cpu-throttle-increment": 20,
     });
-    ask(qmp, "migrate-set-parameters", parameters).await?;
+    qmp_command(qmp, "migrate-set-parameters", parameters).await?;
     let events = qmp.events();
     begin(qmp, "migrate", outgoing.socket).await?;
-    follow(qmp, events, &outgoing.progress).await
+    monitor_progress(qmp, events, &outgoing.progress).await
 }
 
-async fn follow(qmp: &Qmp, mut events: Events, progress: &watch::Sender<Progress>) -> Result<(), MachineError> {
-    let failed = |why: String| Err(MachineError::Migration(why));
+async fn monitor_progress(
+    qmp: &Qmp,
+    mut events: QmpEvents,
+    progress: &watch::Sender<MigrationStats>,
+) -> Result<(), MachineError> {
+    let failed = |reason: String| Err(MachineError::Migration(reason));
     let (mut advanced, mut sent_bytes) = (Instant::now(), 0);
-    let mut limit = PauseLimit::default();
+    let mut limit = DowntimeLimit::default();
     loop {
-        if timeout(LOOK_EVERY, end_of(&mut events)).await == Ok(true) {
+        if timeout(POLL_INTERVAL, wait_for_completion(&mut events)).await == Ok(true) {
             return Ok(());
         }
-        let answer = qmp.execute_raw("query-migrate", json!({}), patience::COMMAND).await?;
+        let answer = qmp.execute_raw("query-migrate", json!({}), timeouts::COMMAND).await?;
         match answer["status"].as_str() {
             Some("completed") => return Ok(()),
             Some("failed" | "cancelled") => {
-                let said = answer["error-desc"].as_str().map(|said| format!(" (QEMU: {said})"));
-                let said = said.unwrap_or_default();
+                let detail = answer["error-desc"].as_str().map(|detail| format!(" (QEMU: {detail})"));
+                let detail = detail.unwrap_or_default();
                 return failed(format!(
                     "the connection between the hosts was lost, or one of them aborted the \
-                     migration{said}"
+                     migration{detail}"
                 ));
             }
             _ => {}
         }
         let (now, bytes) = (
-            Progress::read(&answer),
+            MigrationStats::read(&answer),
             answer["ram"]["transferred"].as_u64().unwrap_or(0),
         );
         progress.send_replace(now);
         if bytes != sent_bytes {
             (advanced, sent_bytes) = (Instant::now(), bytes);
-        } else if advanced.elapsed() > STALLED {
+        } else if advanced.elapsed() > STALL_TIMEOUT {
             return failed(format!(
                 "the destination host has accepted no data for {} s",
-                STALLED.as_secs()
+                STALL_TIMEOUT.as_secs()
             ));
         }
         let Some(next) = limit.after(now.passes) else {
@@ -277,13 +286,13 @@ async fn follow(qmp: &Qmp, mut events: Events, progress: &watch::Sender<Progress
             ));
         };
         if next != std::mem::replace(&mut limit, next) {
-            ask(qmp, "migrate-set-parameters", json!({ "downtime-limit": limit.ms })).await?;
+            qmp_command(qmp, "migrate-set-parameters", json!({ "downtime-limit": limit.ms })).await?;
         }
     }
 }
 
 /// Waits for the end of the migration, and returns whether it has succeeded.
-async fn end_of(events: &mut Events) -> bool {
+async fn wait_for_completion(events: &mut QmpEvents) -> bool {
     while let Ok(event) = events.next().await {
         let status = event.data.get("status").and_then(Value::as_str);
         match status.filter(|_| event.name == "MIGRATION") {
@@ -295,13 +304,13 @@ async fn end_of(events: &mut Events) -> bool {
     false
 }
 
-impl Progress {
+impl MigrationStats {
     fn read(answer: &Value) -> Self {
         let ram = |key: &str| answer["ram"][key].as_u64().unwrap_or_default();
         let rate_mbit = answer["ram"]["mbps"].as_f64().unwrap_or_default();
         Self {
             sent_mb: ram("transferred") / MIB,
-            left_mb: ram("remaining") / MIB,
+            remaining_mb: ram("remaining") / MIB,
             rate_mb: (rate_mbit * 1e6 / 8.0 / MIB as f64).round() as u64,
             passes: ram("dirty-sync-count"),
             expected_pause_ms: answer["expected-downtime"].as_u64().unwrap_or_default(),
@@ -311,47 +320,49 @@ impl Progress {
 
 /// How long the guest may stand still, and up to which pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct PauseLimit {
+struct DowntimeLimit {
     ms: u64,
     until_pass: u64,
 }
 
-impl Default for PauseLimit {
+impl Default for DowntimeLimit {
     fn default() -> Self {
         Self {
-            ms: PAUSE_MS[0],
+            ms: DOWNTIME_RANGE_MS[0],
             until_pass: 2 * PASSES_PER_LIMIT,
         }
     }
 }
 
-impl PauseLimit {
+impl DowntimeLimit {
     /// The limit after so many passes. `None`: the migration does not converge.
     fn after(self, passes: u64) -> Option<Self> {
         if passes <= self.until_pass {
             return Some(self);
         }
         let ms = self.ms * 2;
-        let more = if ms == PAUSE_MS[1] {
+        let more = if ms == DOWNTIME_RANGE_MS[1] {
             LAST_PASSES
         } else {
             PASSES_PER_LIMIT
         };
         let until_pass = passes + more;
-        (ms <= PAUSE_MS[1]).then_some(Self { ms, until_pass })
+        (ms <= DOWNTIME_RANGE_MS[1]).then_some(Self { ms, until_pass })
     }
 }
 
 /// Says `cont` to a QEMU that is in this state once its migration is over.
-async fn go_on(hands: &Hands, stands_in: QemuRunState) -> Result<(), MachineError> {
-    const SOON: Duration = Duration::from_millis(2);
-    let qmp = hands.qmp(Action::Migrate)?;
-    let deadline = Instant::now() + patience::COMMAND;
+async fn resume_guest(context: &MachineContext, expected: QemuRunState) -> Result<(), MachineError> {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+    let qmp = context.qmp(MachineAction::Migrate)?;
+    let deadline = Instant::now() + timeouts::COMMAND;
     loop {
-        match query_status(qmp, patience::COMMAND).await? {
-            state if state == stands_in => return act::cont(hands, Action::Migrate).await,
+        match query_status(qmp, timeouts::COMMAND).await? {
+            state if state == expected => return actions::cont(context, MachineAction::Migrate).await,
             // No event marks the end of these.
-            QemuRunState::FinishMigrate | QemuRunState::InMigrate if Instant::now() < deadline => sleep(SOON).await,
+            QemuRunState::FinishMigrate | QemuRunState::InMigrate if Instant::now() < deadline => {
+                sleep(RETRY_INTERVAL).await
+            }
             QemuRunState::FinishMigrate | QemuRunState::InMigrate => {
                 return Err(MachineError::Migration(
                     "QEMU did not complete the migration".to_owned(),
@@ -370,7 +381,7 @@ mod tests {
 
     #[test]
     fn the_pause_may_grow_until_the_migration_is_given_up() {
-        let limits = (1..).scan(PauseLimit::default(), |limit, passes| {
+        let limits = (1..).scan(DowntimeLimit::default(), |limit, passes| {
             *limit = limit.after(passes)?;
             Some(limit.ms)
         });
@@ -382,9 +393,9 @@ mod tests {
 
     #[test]
     fn a_destination_may_have_more_features_but_not_fewer() {
-        let with = |accelerator, bits| Description {
+        let with = |accelerator, bits| MachineDescription {
             spec: VmSpec::new(VmSpecFields::new(VmName::new("web").unwrap(), 1, 64)).unwrap(),
-            incoming: Incoming {
+            incoming: IncomingLayout {
                 cpu_model: None,
                 machine: "pc-q35-7.2".to_owned(),
                 slots: crate::argv::PciSlots::default(),
@@ -395,12 +406,12 @@ mod tests {
             features: [("0x1.0.ECX".to_owned(), bits)].into(),
         };
         let source = with(Accelerator::Kvm, 0b011);
-        assert_eq!(source.obstacle_in(&with(Accelerator::Kvm, 0b111)), None);
-        let told = source.obstacle_in(&with(Accelerator::Kvm, 0b101)).unwrap();
+        assert_eq!(source.incompatibility(&with(Accelerator::Kvm, 0b111)), None);
+        let told = source.incompatibility(&with(Accelerator::Kvm, 0b101)).unwrap();
         assert!(
             told.contains("0x1.0.ECX 0x2") && told.contains("Restart the VM"),
             "{told}"
         );
-        assert!(source.obstacle_in(&with(Accelerator::Tcg, 0b011)).is_some());
+        assert!(source.incompatibility(&with(Accelerator::Tcg, 0b011)).is_some());
     }
 }

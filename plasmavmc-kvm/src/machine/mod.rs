@@ -13,62 +13,62 @@
 //! action waits without a deadline; a graceful stop or reboot begins although the guest agent has not just responded
 //! (unless the VM's policy is to have no agent).
 
-mod act;
-mod course;
+mod actions;
+mod context;
 mod devices;
 mod discs;
+mod dispatch;
 mod error;
+mod events;
 mod handle;
-mod hands;
 mod lease;
 mod limits;
 mod migration;
-mod notes;
 pub mod phase;
+mod quiesce;
 mod start;
-mod still;
 mod task;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::Owner;
+use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_types::{QemuRunState, VmSpec};
 use serde_json::Value;
 
-pub use error::{MachineError, is_refusal};
-pub use handle::{Machine, Plug};
-pub use hands::{Channels, last_words};
-pub use migration::{Description, Outgoing, Progress};
-pub use phase::{Action, NotNow, Phase, PoweredOffBy};
-pub use start::{SeedDisk, StartPlan, launch, take_over};
-pub use still::Halted;
+pub use context::{GuestChannels, log_tail};
+pub use error::{MachineError, is_permanent_error};
+pub use handle::{HotplugCommand, Machine};
+pub use migration::{MachineDescription, MigrationStats, OutgoingMigration};
+pub use phase::{MachineAction, PhaseError, PoweredOffBy, QemuPhase};
+pub use quiesce::HaltedGuest;
+pub use start::{SeedDisk, StartPlan, launch, reattach};
 
 use crate::guard_client::GuardClient;
 use crate::qemu::Qemu;
-use crate::qmp::Event;
+use crate::qmp::QmpEvent;
 
 /// What all machines of a host share.
 #[derive(Debug)]
-pub struct Host {
+pub struct Hypervisor {
     /// The parent of all runtime directories.
     pub vms: PathBuf,
     pub guard_client: GuardClient,
     pub qemu: Qemu,
     /// The user that QEMU runs as; this process' own user if `None`.
-    pub run_as: Option<Owner>,
+    pub run_as: Option<ProcessOwner>,
     /// The parent of the VMs' cgroups, if the host allows creating them.
     pub cgroup: Option<PathBuf>,
 }
 
 /// A host shared by its machines.
-pub type SharedHost = Arc<Host>;
+pub type SharedHypervisor = Arc<Hypervisor>;
 
 /// The current state of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineState {
-    pub phase: Phase,
+    pub phase: QemuPhase,
     /// The run state that QEMU reported last.
     pub qemu: QemuRunState,
     pub pid: i32,
@@ -82,26 +82,26 @@ pub struct MachineState {
     /// A program in the guest has opened the port of the guest agent. It may still not answer.
     pub agent_port_open: bool,
     /// The last disk error that QEMU reported.
-    pub disk_trouble: Option<DiskTrouble>,
+    pub disk_error: Option<DiskIoError>,
     /// The action that is running.
-    pub action: Option<Action>,
+    pub action: Option<MachineAction>,
     /// The end of QEMU's own log, once the process is gone.
-    pub last_words: String,
+    pub log_tail: String,
     /// The current specification: as started, plus all devices added and removed since.
     pub spec: Arc<VmSpec>,
 }
 
 /// A disk that reported an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskTrouble {
+pub struct DiskIoError {
     /// The name of the device or node in QEMU.
     pub device: String,
     pub is_full: bool,
     pub reason: String,
 }
 
-impl DiskTrouble {
-    fn told_by(event: &Event) -> Self {
+impl DiskIoError {
+    fn from_event(event: &QmpEvent) -> Self {
         let text = |key: &str| {
             event
                 .data
@@ -120,7 +120,7 @@ impl DiskTrouble {
 }
 
 /// The timeouts and intervals of the parts of an action.
-mod patience {
+mod timeouts {
     use super::Duration;
 
     /// For a command that QEMU answers from memory.

@@ -20,11 +20,11 @@
 //! machine gone.
 
 use plasmavmc_guard::wire::ExitReason;
-use plasmavmc_types::{Exit, PauseCause, QemuRunState, VmState};
+use plasmavmc_types::{PauseCause, QemuExit, QemuRunState, VmState};
 
 /// The phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
+pub enum QemuPhase {
     /// Its process runs; its guest has not executed yet.
     Prepared,
     Running,
@@ -36,10 +36,10 @@ pub enum Phase {
     /// Its guest has powered off. The process still holds the locks of the disks.
     PoweredOff(PoweredOffBy),
     /// The process is being killed.
-    Ending,
+    Killing,
     /// Its process exists, but its monitor does not respond.
     Unreachable,
-    Gone(Exit),
+    Gone(QemuExit),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub enum PoweredOffBy {
 
 /// What can be requested of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Action {
+pub enum MachineAction {
     /// Let the guest execute for the first time.
     Cont,
     Stop,
@@ -66,47 +66,47 @@ pub enum Action {
     /// A step of a live migration.
     Migrate,
     /// End the process of a guest that has powered off.
-    Finish,
+    Quit,
     Kill,
 }
 
-impl std::fmt::Display for Action {
+impl std::fmt::Display for MachineAction {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.pad(match self {
-            Action::Cont => "starting the guest",
-            Action::Stop => "a graceful stop",
-            Action::Reboot => "a graceful reboot",
-            Action::Reset => "a reset",
-            Action::Pause => "a pause",
-            Action::Resume => "a resume",
-            Action::Devices => "a device change",
-            Action::Screenshot => "a screenshot",
-            Action::Migrate => "a migration",
-            Action::Finish => "stopping QEMU",
-            Action::Kill => "a forced stop",
+            MachineAction::Cont => "starting the guest",
+            MachineAction::Stop => "a graceful stop",
+            MachineAction::Reboot => "a graceful reboot",
+            MachineAction::Reset => "a reset",
+            MachineAction::Pause => "a pause",
+            MachineAction::Resume => "a resume",
+            MachineAction::Devices => "a device change",
+            MachineAction::Screenshot => "a screenshot",
+            MachineAction::Migrate => "a migration",
+            MachineAction::Quit => "stopping QEMU",
+            MachineAction::Kill => "a forced stop",
         })
     }
 }
 
 /// What can happen to a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Signal {
+pub enum PhaseEvent {
     /// QEMU reported its run state.
     Reported(QemuRunState),
-    Began(Action),
+    ActionStarted(MachineAction),
     /// An action ended, successfully or not, with QEMU in this run state.
-    Ended(Action, QemuRunState),
+    ActionFinished(MachineAction, QemuRunState),
     MonitorLost,
     ProcessEnded(ExitReason),
 }
 
 /// Why an action is not possible in the current phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotNow {
+pub enum PhaseError {
     #[error("QEMU has exited")]
     Gone,
     #[error("the guest is already running")]
-    Started,
+    AlreadyStarted,
     #[error("the guest has not been started yet")]
     NotStarted,
     #[error("the VM is paused: resume it first, or use force")]
@@ -116,11 +116,11 @@ pub enum NotNow {
     #[error("the guest kernel has panicked: reset or force-stop the VM")]
     Panicked,
     #[error("QEMU stopped with an internal error: reset or force-stop the VM")]
-    Broken,
+    InternalError,
     #[error("the guest is suspended or its state is being saved: it will resume automatically")]
-    Asleep,
+    Suspended,
     #[error("the guest is waiting for a disk or a replica")]
-    WaitsForDisk,
+    WaitingForDisk,
     #[error("the VM is stopping")]
     Stopping,
     #[error("the VM is rebooting")]
@@ -134,124 +134,128 @@ pub enum NotNow {
 }
 
 /// Whether an action may begin.
-pub fn admit(phase: Phase, action: Action) -> Result<(), NotNow> {
+pub fn admit(phase: QemuPhase, action: MachineAction) -> Result<(), PhaseError> {
     match (phase, action) {
-        (Phase::Gone(_), _) => Err(NotNow::Gone),
-        (_, Action::Kill) => Ok(()),
-        (Phase::Unreachable, _) => Err(NotNow::Unreachable),
-        (Phase::Ending | Phase::Stopping, _) => Err(NotNow::Stopping),
-        (Phase::Rebooting, _) => Err(NotNow::Rebooting),
-        (Phase::PoweredOff(_), Action::Finish) => Ok(()),
-        (Phase::PoweredOff(_), _) => Err(NotNow::PoweredOff),
-        (_, Action::Finish) => Err(NotNow::NotPoweredOff),
-        (_, Action::Devices | Action::Screenshot | Action::Migrate) => Ok(()),
-        (Phase::Prepared, Action::Cont) => Ok(()),
-        (Phase::Prepared, _) => Err(NotNow::NotStarted),
-        (_, Action::Cont) => Err(NotNow::Started),
-        (_, Action::Reset) => Ok(()),
-        (Phase::Running, Action::Resume) => Err(NotNow::NotPaused),
-        (Phase::Running, _) => Ok(()),
-        (Phase::Paused(cause), Action::Resume) => may_resume(cause),
-        (Phase::Paused(_), Action::Stop | Action::Reboot | Action::Pause) => Err(NotNow::Paused),
+        (QemuPhase::Gone(_), _) => Err(PhaseError::Gone),
+        (_, MachineAction::Kill) => Ok(()),
+        (QemuPhase::Unreachable, _) => Err(PhaseError::Unreachable),
+        (QemuPhase::Killing | QemuPhase::Stopping, _) => Err(PhaseError::Stopping),
+        (QemuPhase::Rebooting, _) => Err(PhaseError::Rebooting),
+        (QemuPhase::PoweredOff(_), MachineAction::Quit) => Ok(()),
+        (QemuPhase::PoweredOff(_), _) => Err(PhaseError::PoweredOff),
+        (_, MachineAction::Quit) => Err(PhaseError::NotPoweredOff),
+        (_, MachineAction::Devices | MachineAction::Screenshot | MachineAction::Migrate) => Ok(()),
+        (QemuPhase::Prepared, MachineAction::Cont) => Ok(()),
+        (QemuPhase::Prepared, _) => Err(PhaseError::NotStarted),
+        (_, MachineAction::Cont) => Err(PhaseError::AlreadyStarted),
+        (_, MachineAction::Reset) => Ok(()),
+        (QemuPhase::Running, MachineAction::Resume) => Err(PhaseError::NotPaused),
+        (QemuPhase::Running, _) => Ok(()),
+        (QemuPhase::Paused(cause), MachineAction::Resume) => check_resumable(cause),
+        (QemuPhase::Paused(_), MachineAction::Stop | MachineAction::Reboot | MachineAction::Pause) => {
+            Err(PhaseError::Paused)
+        }
     }
 }
 
-fn may_resume(cause: PauseCause) -> Result<(), NotNow> {
+fn check_resumable(cause: PauseCause) -> Result<(), PhaseError> {
     match cause {
-        PauseCause::Asked | PauseCause::IoError | PauseCause::Watchdog | PauseCause::Debugger => Ok(()),
-        PauseCause::GuestPanicked => Err(NotNow::Panicked),
-        PauseCause::InternalError => Err(NotNow::Broken),
-        PauseCause::Suspended | PauseCause::Snapshot => Err(NotNow::Asleep),
+        PauseCause::Requested | PauseCause::IoError | PauseCause::Watchdog | PauseCause::Debugger => Ok(()),
+        PauseCause::GuestPanicked => Err(PhaseError::Panicked),
+        PauseCause::InternalError => Err(PhaseError::InternalError),
+        PauseCause::Suspended | PauseCause::Snapshot => Err(PhaseError::Suspended),
     }
 }
 
 /// The phase of a machine after a signal.
-pub fn follow(phase: Phase, signal: &Signal) -> Phase {
+pub fn next_phase(phase: QemuPhase, signal: &PhaseEvent) -> QemuPhase {
     match (phase, signal) {
-        (Phase::Gone(cause), _) => Phase::Gone(cause),
-        (phase, Signal::ProcessEnded(exit)) => Phase::Gone(cause_of(phase, *exit)),
-        (Phase::Ending, _) => Phase::Ending,
-        (_, Signal::Began(Action::Kill)) => Phase::Ending,
-        (_, Signal::Began(Action::Stop)) => Phase::Stopping,
-        (_, Signal::Began(Action::Reboot)) => Phase::Rebooting,
-        (phase, Signal::Began(_)) => phase,
-        (Phase::PoweredOff(by), Signal::MonitorLost) => Phase::PoweredOff(by),
-        (_, Signal::MonitorLost) => Phase::Unreachable,
-        (_, Signal::Ended(Action::Kill, _)) => phase,
-        (phase, Signal::Ended(_, state)) => settled(phase, state),
-        (Phase::Stopping, Signal::Reported(QemuRunState::Shutdown)) => Phase::PoweredOff(PoweredOffBy::Request),
-        (phase @ (Phase::Stopping | Phase::Rebooting), Signal::Reported(_)) => phase,
-        (phase, Signal::Reported(state)) => settled(phase, state),
+        (QemuPhase::Gone(cause), _) => QemuPhase::Gone(cause),
+        (phase, PhaseEvent::ProcessEnded(exit)) => QemuPhase::Gone(exit_cause(phase, *exit)),
+        (QemuPhase::Killing, _) => QemuPhase::Killing,
+        (_, PhaseEvent::ActionStarted(MachineAction::Kill)) => QemuPhase::Killing,
+        (_, PhaseEvent::ActionStarted(MachineAction::Stop)) => QemuPhase::Stopping,
+        (_, PhaseEvent::ActionStarted(MachineAction::Reboot)) => QemuPhase::Rebooting,
+        (phase, PhaseEvent::ActionStarted(_)) => phase,
+        (QemuPhase::PoweredOff(by), PhaseEvent::MonitorLost) => QemuPhase::PoweredOff(by),
+        (_, PhaseEvent::MonitorLost) => QemuPhase::Unreachable,
+        (_, PhaseEvent::ActionFinished(MachineAction::Kill, _)) => phase,
+        (phase, PhaseEvent::ActionFinished(_, state)) => idle_phase(phase, state),
+        (QemuPhase::Stopping, PhaseEvent::Reported(QemuRunState::Shutdown)) => {
+            QemuPhase::PoweredOff(PoweredOffBy::Request)
+        }
+        (phase @ (QemuPhase::Stopping | QemuPhase::Rebooting), PhaseEvent::Reported(_)) => phase,
+        (phase, PhaseEvent::Reported(state)) => idle_phase(phase, state),
     }
 }
 
 /// The phase that follows from QEMU's run state while no action is running.
-fn settled(phase: Phase, state: &QemuRunState) -> Phase {
+fn idle_phase(phase: QemuPhase, state: &QemuRunState) -> QemuPhase {
     if let Some(cause) = state.pause_cause() {
-        return Phase::Paused(cause);
+        return QemuPhase::Paused(cause);
     }
     match (state.vm_state(), phase) {
-        (VmState::Running, _) => Phase::Running,
-        (VmState::Migrating, _) if *state == QemuRunState::InMigrate => Phase::Prepared,
+        (VmState::Running, _) => QemuPhase::Running,
+        (VmState::Migrating, _) if *state == QemuRunState::InMigrate => QemuPhase::Prepared,
         // Its guest goes on in a moment, here or on another host.
-        (VmState::Migrating, Phase::Unreachable) => Phase::Running,
+        (VmState::Migrating, QemuPhase::Unreachable) => QemuPhase::Running,
         // After a reset, QEMU reports a paused VM as if it had never run: it waits for a resume. A server that finds it
         // in this state after a restart cannot distinguish it from a prepared one, and does not need to.
-        (VmState::Starting, Phase::Running | Phase::Paused(_) | Phase::Stopping | Phase::Rebooting) => {
-            Phase::Paused(PauseCause::Asked)
+        (VmState::Starting, QemuPhase::Running | QemuPhase::Paused(_) | QemuPhase::Stopping | QemuPhase::Rebooting) => {
+            QemuPhase::Paused(PauseCause::Requested)
         }
-        (VmState::Starting, _) => Phase::Prepared,
-        (VmState::Stopping, Phase::PoweredOff(by)) => Phase::PoweredOff(by),
-        (VmState::Stopping, Phase::Stopping | Phase::Rebooting) => Phase::PoweredOff(PoweredOffBy::Request),
-        (VmState::Stopping, _) => Phase::PoweredOff(PoweredOffBy::Guest),
+        (VmState::Starting, _) => QemuPhase::Prepared,
+        (VmState::Stopping, QemuPhase::PoweredOff(by)) => QemuPhase::PoweredOff(by),
+        (VmState::Stopping, QemuPhase::Stopping | QemuPhase::Rebooting) => QemuPhase::PoweredOff(PoweredOffBy::Request),
+        (VmState::Stopping, _) => QemuPhase::PoweredOff(PoweredOffBy::Guest),
         (_, phase) => phase,
     }
 }
 
-fn cause_of(phase: Phase, exit: ExitReason) -> Exit {
+fn exit_cause(phase: QemuPhase, exit: ExitReason) -> QemuExit {
     match (phase, exit) {
-        (Phase::Ending, _)
+        (QemuPhase::Killing, _)
         | (_, ExitReason::KilledOnOrder | ExitReason::Superseded | ExitReason::Unknown { kill_ordered: true }) => {
             match phase {
                 // The guest had already powered off; the kill only ended the remaining process.
-                Phase::PoweredOff(by) => powered_off(by),
-                _ => Exit::Killed,
+                QemuPhase::PoweredOff(by) => powered_off(by),
+                _ => QemuExit::Killed,
             }
         }
-        (_, ExitReason::OutOfMemory) => Exit::OutOfMemory,
-        (_, ExitReason::Signalled { signal, .. }) => Exit::Signal(signal),
-        (Phase::PoweredOff(by), _) => powered_off(by),
-        (_, ExitReason::Exited { code }) => Exit::Code(code),
-        (_, ExitReason::Unknown { kill_ordered: false }) => Exit::Unseen,
+        (_, ExitReason::OutOfMemory) => QemuExit::OutOfMemory,
+        (_, ExitReason::Signalled { signal, .. }) => QemuExit::Signal(signal),
+        (QemuPhase::PoweredOff(by), _) => powered_off(by),
+        (_, ExitReason::Exited { code }) => QemuExit::Code(code),
+        (_, ExitReason::Unknown { kill_ordered: false }) => QemuExit::Unseen,
     }
 }
 
-fn powered_off(by: PoweredOffBy) -> Exit {
+fn powered_off(by: PoweredOffBy) -> QemuExit {
     match by {
-        PoweredOffBy::Guest => Exit::GuestPoweredOff,
-        PoweredOffBy::Request => Exit::Stopped,
+        PoweredOffBy::Guest => QemuExit::GuestPoweredOff,
+        PoweredOffBy::Request => QemuExit::Stopped,
     }
 }
 
-impl Phase {
+impl QemuPhase {
     pub fn is_gone(self) -> bool {
-        matches!(self, Phase::Gone(_))
+        matches!(self, QemuPhase::Gone(_))
     }
 
     /// Whether QEMU is about to end, which closes its monitor.
-    pub fn ends_qemu(self) -> bool {
-        matches!(self, Phase::PoweredOff(_) | Phase::Ending | Phase::Gone(_))
+    pub fn is_exiting(self) -> bool {
+        matches!(self, QemuPhase::PoweredOff(_) | QemuPhase::Killing | QemuPhase::Gone(_))
     }
 
     /// The state that a client of the cluster sees.
     pub fn vm_state(self) -> VmState {
         match self {
-            Phase::Prepared => VmState::Starting,
-            Phase::Running | Phase::Rebooting => VmState::Running,
-            Phase::Paused(_) => VmState::Paused,
-            Phase::Stopping | Phase::PoweredOff(_) | Phase::Ending => VmState::Stopping,
-            Phase::Unreachable => VmState::Unknown,
-            Phase::Gone(_) => VmState::Stopped,
+            QemuPhase::Prepared => VmState::Starting,
+            QemuPhase::Running | QemuPhase::Rebooting => VmState::Running,
+            QemuPhase::Paused(_) => VmState::Paused,
+            QemuPhase::Stopping | QemuPhase::PoweredOff(_) | QemuPhase::Killing => VmState::Stopping,
+            QemuPhase::Unreachable => VmState::Unknown,
+            QemuPhase::Gone(_) => VmState::Stopped,
         }
     }
 }

@@ -2,15 +2,15 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn reported(state: QemuRunState) -> Signal {
-    Signal::Reported(state)
+fn reported(state: QemuRunState) -> PhaseEvent {
+    PhaseEvent::Reported(state)
 }
 
 /// Applies signals one after the other, and checks each phase.
-fn check(from: Phase, steps: &[(Signal, Phase)]) {
+fn check(from: QemuPhase, steps: &[(PhaseEvent, QemuPhase)]) {
     let mut phase = from;
     for (signal, expected) in steps {
-        let next = follow(phase, signal);
+        let next = next_phase(phase, signal);
         assert_eq!(next, *expected, "{phase:?} and {signal:?}");
         phase = next;
     }
@@ -19,24 +19,24 @@ fn check(from: Phase, steps: &[(Signal, Phase)]) {
 #[test]
 fn a_life_from_start_to_graceful_stop() {
     check(
-        Phase::Prepared,
+        QemuPhase::Prepared,
         &[
-            (Signal::Began(Action::Cont), Phase::Prepared),
-            (reported(QemuRunState::Running), Phase::Running),
-            (reported(QemuRunState::Paused), Phase::Paused(PauseCause::Asked)),
-            (reported(QemuRunState::Running), Phase::Running),
-            (Signal::Began(Action::Stop), Phase::Stopping),
-            (reported(QemuRunState::Running), Phase::Stopping),
+            (PhaseEvent::ActionStarted(MachineAction::Cont), QemuPhase::Prepared),
+            (reported(QemuRunState::Running), QemuPhase::Running),
+            (reported(QemuRunState::Paused), QemuPhase::Paused(PauseCause::Requested)),
+            (reported(QemuRunState::Running), QemuPhase::Running),
+            (PhaseEvent::ActionStarted(MachineAction::Stop), QemuPhase::Stopping),
+            (reported(QemuRunState::Running), QemuPhase::Stopping),
             (
                 reported(QemuRunState::Shutdown),
-                Phase::PoweredOff(PoweredOffBy::Request),
+                QemuPhase::PoweredOff(PoweredOffBy::Request),
             ),
-            (Signal::MonitorLost, Phase::PoweredOff(PoweredOffBy::Request)),
+            (PhaseEvent::MonitorLost, QemuPhase::PoweredOff(PoweredOffBy::Request)),
             (
-                Signal::ProcessEnded(ExitReason::Exited { code: 0 }),
-                Phase::Gone(Exit::Stopped),
+                PhaseEvent::ProcessEnded(ExitReason::Exited { code: 0 }),
+                QemuPhase::Gone(QemuExit::Stopped),
             ),
-            (reported(QemuRunState::Running), Phase::Gone(Exit::Stopped)),
+            (reported(QemuRunState::Running), QemuPhase::Gone(QemuExit::Stopped)),
         ],
     );
 }
@@ -44,13 +44,19 @@ fn a_life_from_start_to_graceful_stop() {
 #[test]
 fn a_guest_that_powers_itself_off_is_told_from_a_killed_qemu() {
     check(
-        Phase::Running,
+        QemuPhase::Running,
         &[
-            (reported(QemuRunState::Shutdown), Phase::PoweredOff(PoweredOffBy::Guest)),
-            (Signal::Began(Action::Finish), Phase::PoweredOff(PoweredOffBy::Guest)),
             (
-                Signal::ProcessEnded(ExitReason::KilledOnOrder),
-                Phase::Gone(Exit::GuestPoweredOff),
+                reported(QemuRunState::Shutdown),
+                QemuPhase::PoweredOff(PoweredOffBy::Guest),
+            ),
+            (
+                PhaseEvent::ActionStarted(MachineAction::Quit),
+                QemuPhase::PoweredOff(PoweredOffBy::Guest),
+            ),
+            (
+                PhaseEvent::ProcessEnded(ExitReason::KilledOnOrder),
+                QemuPhase::Gone(QemuExit::GuestPoweredOff),
             ),
         ],
     );
@@ -59,35 +65,44 @@ fn a_guest_that_powers_itself_off_is_told_from_a_killed_qemu() {
         core_dumped: false,
     };
     check(
-        Phase::Running,
-        &[(Signal::ProcessEnded(signalled), Phase::Gone(Exit::Signal(9)))],
+        QemuPhase::Running,
+        &[(
+            PhaseEvent::ProcessEnded(signalled),
+            QemuPhase::Gone(QemuExit::Signal(9)),
+        )],
     );
 }
 
 #[test]
 fn a_reboot_passes_through_power_off_and_is_no_power_off() {
     check(
-        Phase::Running,
+        QemuPhase::Running,
         &[
-            (Signal::Began(Action::Reboot), Phase::Rebooting),
-            (reported(QemuRunState::Shutdown), Phase::Rebooting),
-            (reported(QemuRunState::PreLaunch), Phase::Rebooting),
-            (reported(QemuRunState::Running), Phase::Rebooting),
-            (Signal::Ended(Action::Reboot, QemuRunState::Running), Phase::Running),
+            (PhaseEvent::ActionStarted(MachineAction::Reboot), QemuPhase::Rebooting),
+            (reported(QemuRunState::Shutdown), QemuPhase::Rebooting),
+            (reported(QemuRunState::PreLaunch), QemuPhase::Rebooting),
+            (reported(QemuRunState::Running), QemuPhase::Rebooting),
+            (
+                PhaseEvent::ActionFinished(MachineAction::Reboot, QemuRunState::Running),
+                QemuPhase::Running,
+            ),
         ],
     );
 }
 
 #[test]
 fn a_paused_vm_that_is_reset_waits_for_a_resume_and_is_not_prepared_again() {
-    let paused = Phase::Paused(PauseCause::Asked);
+    let paused = QemuPhase::Paused(PauseCause::Requested);
     check(
         paused,
         &[
-            (Signal::Began(Action::Reset), paused),
+            (PhaseEvent::ActionStarted(MachineAction::Reset), paused),
             (reported(QemuRunState::PreLaunch), paused),
-            (Signal::Ended(Action::Reset, QemuRunState::PreLaunch), paused),
-            (reported(QemuRunState::Running), Phase::Running),
+            (
+                PhaseEvent::ActionFinished(MachineAction::Reset, QemuRunState::PreLaunch),
+                paused,
+            ),
+            (reported(QemuRunState::Running), QemuPhase::Running),
         ],
     );
 }
@@ -95,10 +110,13 @@ fn a_paused_vm_that_is_reset_waits_for_a_resume_and_is_not_prepared_again() {
 #[test]
 fn an_action_that_failed_leaves_what_qemu_says() {
     check(
-        Phase::Running,
+        QemuPhase::Running,
         &[
-            (Signal::Began(Action::Stop), Phase::Stopping),
-            (Signal::Ended(Action::Stop, QemuRunState::Running), Phase::Running),
+            (PhaseEvent::ActionStarted(MachineAction::Stop), QemuPhase::Stopping),
+            (
+                PhaseEvent::ActionFinished(MachineAction::Stop, QemuRunState::Running),
+                QemuPhase::Running,
+            ),
         ],
     );
 }
@@ -106,21 +124,27 @@ fn an_action_that_failed_leaves_what_qemu_says() {
 #[test]
 fn a_silent_monitor_is_unreachable_and_never_gone() {
     check(
-        Phase::Running,
+        QemuPhase::Running,
         &[
-            (Signal::MonitorLost, Phase::Unreachable),
-            (reported(QemuRunState::Running), Phase::Running),
+            (PhaseEvent::MonitorLost, QemuPhase::Unreachable),
+            (reported(QemuRunState::Running), QemuPhase::Running),
         ],
     );
 }
 
 #[test]
 fn a_monitor_is_expected_to_close_only_once_the_guest_is_off_or_killed() {
-    let ends = |signals: &[Signal]| signals.iter().fold(Phase::Running, follow).ends_qemu();
-    let stop = [Signal::Began(Action::Stop), reported(QemuRunState::Shutdown)];
-    assert!(ends(&stop) && ends(&[Signal::Began(Action::Kill)]));
+    let ends = |signals: &[PhaseEvent]| signals.iter().fold(QemuPhase::Running, next_phase).is_exiting();
+    let stop = [
+        PhaseEvent::ActionStarted(MachineAction::Stop),
+        reported(QemuRunState::Shutdown),
+    ];
+    assert!(ends(&stop) && ends(&[PhaseEvent::ActionStarted(MachineAction::Kill)]));
     assert!(!ends(&stop[..1]) && !ends(&[]));
-    let reboot = [Signal::Began(Action::Reboot), reported(QemuRunState::Shutdown)];
+    let reboot = [
+        PhaseEvent::ActionStarted(MachineAction::Reboot),
+        reported(QemuRunState::Shutdown),
+    ];
     assert!(!ends(&reboot));
 }
 
@@ -131,33 +155,36 @@ fn trouble_has_its_cause() {
         (QemuRunState::GuestPanicked, PauseCause::GuestPanicked),
         (QemuRunState::Watchdog, PauseCause::Watchdog),
     ] {
-        check(Phase::Running, &[(reported(state), Phase::Paused(cause))]);
+        check(QemuPhase::Running, &[(reported(state), QemuPhase::Paused(cause))]);
     }
 }
 
 #[test]
 fn what_may_be_asked_when() {
-    use Action::*;
+    use MachineAction::*;
     let all = [
-        Cont, Stop, Reboot, Reset, Pause, Resume, Devices, Screenshot, Finish, Kill,
+        Cont, Stop, Reboot, Reset, Pause, Resume, Devices, Screenshot, Quit, Kill,
     ];
-    let table: &[(Phase, &[Action])] = &[
-        (Phase::Prepared, &[Cont, Devices, Screenshot, Kill]),
-        (Phase::Running, &[Stop, Reboot, Reset, Pause, Devices, Screenshot, Kill]),
+    let table: &[(QemuPhase, &[MachineAction])] = &[
+        (QemuPhase::Prepared, &[Cont, Devices, Screenshot, Kill]),
         (
-            Phase::Paused(PauseCause::Asked),
+            QemuPhase::Running,
+            &[Stop, Reboot, Reset, Pause, Devices, Screenshot, Kill],
+        ),
+        (
+            QemuPhase::Paused(PauseCause::Requested),
             &[Reset, Resume, Devices, Screenshot, Kill],
         ),
         (
-            Phase::Paused(PauseCause::GuestPanicked),
+            QemuPhase::Paused(PauseCause::GuestPanicked),
             &[Reset, Devices, Screenshot, Kill],
         ),
-        (Phase::Stopping, &[Kill]),
-        (Phase::Rebooting, &[Kill]),
-        (Phase::Ending, &[Kill]),
-        (Phase::PoweredOff(PoweredOffBy::Guest), &[Finish, Kill]),
-        (Phase::Unreachable, &[Kill]),
-        (Phase::Gone(Exit::Unseen), &[]),
+        (QemuPhase::Stopping, &[Kill]),
+        (QemuPhase::Rebooting, &[Kill]),
+        (QemuPhase::Killing, &[Kill]),
+        (QemuPhase::PoweredOff(PoweredOffBy::Guest), &[Quit, Kill]),
+        (QemuPhase::Unreachable, &[Kill]),
+        (QemuPhase::Gone(QemuExit::Unseen), &[]),
     ];
     for (phase, allowed) in table {
         for action in all {
@@ -182,20 +209,20 @@ fn any_state() -> impl Strategy<Value = QemuRunState> {
     ])
 }
 
-fn any_signal() -> impl Strategy<Value = Signal> {
+fn any_signal() -> impl Strategy<Value = PhaseEvent> {
     let action = prop::sample::select(vec![
-        Action::Stop,
-        Action::Reboot,
-        Action::Kill,
-        Action::Pause,
-        Action::Finish,
+        MachineAction::Stop,
+        MachineAction::Reboot,
+        MachineAction::Kill,
+        MachineAction::Pause,
+        MachineAction::Quit,
     ]);
     prop_oneof![
-        8 => any_state().prop_map(Signal::Reported),
-        3 => action.clone().prop_map(Signal::Began),
-        3 => (action, any_state()).prop_map(|(action, state)| Signal::Ended(action, state)),
-        2 => Just(Signal::MonitorLost),
-        1 => Just(Signal::ProcessEnded(ExitReason::Exited { code: 0 })),
+        8 => any_state().prop_map(PhaseEvent::Reported),
+        3 => action.clone().prop_map(PhaseEvent::ActionStarted),
+        3 => (action, any_state()).prop_map(|(action, state)| PhaseEvent::ActionFinished(action, state)),
+        2 => Just(PhaseEvent::MonitorLost),
+        1 => Just(PhaseEvent::ProcessEnded(ExitReason::Exited { code: 0 })),
     ]
 }
 
@@ -204,20 +231,20 @@ proptest! {
     fn only_the_end_of_the_process_makes_a_machine_gone_and_it_stays_so(
         signals in prop::collection::vec(any_signal(), 0..40),
     ) {
-        let mut phase = Phase::Prepared;
+        let mut phase = QemuPhase::Prepared;
         let mut ended = false;
         for signal in signals {
-            let next = follow(phase, &signal);
-            ended |= matches!(signal, Signal::ProcessEnded(_));
+            let next = next_phase(phase, &signal);
+            ended |= matches!(signal, PhaseEvent::ProcessEnded(_));
             prop_assert_eq!(next.is_gone(), ended);
             if phase.is_gone() {
                 prop_assert_eq!(next, phase);
             }
             let says_running = matches!(
                 &signal,
-                Signal::Reported(QemuRunState::Running) | Signal::Ended(_, QemuRunState::Running)
+                PhaseEvent::Reported(QemuRunState::Running) | PhaseEvent::ActionFinished(_, QemuRunState::Running)
             );
-            if next == Phase::Running && phase != Phase::Running {
+            if next == QemuPhase::Running && phase != QemuPhase::Running {
                 prop_assert!(says_running, "running without QEMU saying so: {:?}", signal);
             }
             phase = next;

@@ -11,32 +11,32 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::{Cgroup, DeathSignal, Held, Key, Lease, Output, SpawnOrder};
+use plasmavmc_guard::wire::{Cgroup, ChildInfo, ChildKey, DeathSignal, Lease, OutputTarget, SpawnRequest};
 use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
-use super::devices::{Ledger, forget_missing};
+use super::context::{GuestChannels, log_tail, query_status};
+use super::devices::{RecordEditor, prune_missing};
 use super::error::MachineError;
-use super::hands::{Channels, last_words, query_status};
+use super::events::is_agent_port_open;
 use super::limits::limit_disks;
-use super::notes::is_agent_port_open;
-use super::task::{Monitor, Task};
-use super::{DiskTrouble, Host, Machine, MachineState, Phase, patience};
-use crate::argv::{HostFacts, Placed, command_line};
+use super::task::{MachineTask, MonitorState};
+use super::{DiskIoError, Hypervisor, Machine, MachineState, QemuPhase, timeouts};
+use crate::argv::{QemuCapabilities, VmResources, command_line};
 use crate::channel::SocketOwner;
-use crate::guard_client::Lifeline;
-use crate::qmp::{self, ConnectError, Connection};
+use crate::guard_client::ProcessHandle;
+use crate::qmp::{self, ConnectError, QmpConnection};
 use crate::runtime::{DirectoryLock, RuntimeDirectory, StartRecord, file};
 use crate::tpm::Tpm;
 
 /// The descriptor number of the directory's lock in QEMU; those of the taps follow.
-const LOCK_NUMBER: i32 = 3;
+const LOCK_FD: i32 = 3;
 /// Enough for a VM with many disks and cards, and for the files that QEMU opens itself.
 const OPEN_FILES: u64 = 4096;
 /// When memory runs out, the kernel kills QEMUs before the server, and the guard last.
 const OOM_SCORE: i16 = 300;
 /// QEMU creates its monitor's socket some 30 ms after its start.
-const LOOK_FOR_MONITOR_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A small read-only disk for cloud-init.
 #[derive(Clone, PartialEq, Eq)]
@@ -61,8 +61,8 @@ pub struct StartPlan {
     pub id: VmId,
     pub attempt: AttemptId,
     pub spec: VmSpec,
-    pub facts: HostFacts,
-    pub placed: Placed,
+    pub capabilities: QemuCapabilities,
+    pub resources: VmResources,
     /// For each NIC on a bridge, by name: one open tap descriptor per queue.
     pub taps: BTreeMap<ShortName, Vec<OwnedFd>>,
     /// Sets up the guest, if it has cloud-init.
@@ -75,21 +75,21 @@ pub struct StartPlan {
 
 /// Starts a VM. Its guest does not execute yet. If this fails, nothing is left behind, with one exception: if it is
 /// unknown whether the process runs, and no guard can end it, its directory stays for a later adoption.
-pub async fn launch(host: &Arc<Host>, mut plan: StartPlan) -> Result<Machine, MachineError> {
+pub async fn launch(host: &Arc<Hypervisor>, mut plan: StartPlan) -> Result<Machine, MachineError> {
     let directory = RuntimeDirectory::create(&host.vms, plan.id)?;
-    let key = Key {
+    let key = ChildKey {
         vm: plan.id,
         attempt: plan.attempt,
     };
     let lock = directory.lock()?;
     let tpm = plan.tpm.take();
     match prepare_and_spawn(host, &directory, &lock, plan, tpm.as_ref()).await {
-        Ok((record, channels, held)) => {
+        Ok((record, channels, supervised)) => {
             // From here on, QEMU's own copy of the lock shows that it runs.
             drop(lock);
-            let machine = connect_first(host, Arc::new(directory), record, channels, held).await?;
+            let machine = connect_first(host, Arc::new(directory), record, channels, supervised).await?;
             if let Some(tpm) = tpm {
-                tpm.leave_to_qemu();
+                tpm.detach();
             }
             Ok(machine)
         }
@@ -97,7 +97,7 @@ pub async fn launch(host: &Arc<Host>, mut plan: StartPlan) -> Result<Machine, Ma
             // A process that may have started holds the same lock. Only after we have released our copy does the lock
             // show whether one runs.
             drop(lock);
-            undo(host, Arc::new(directory), key, None).await;
+            abort_start(host, Arc::new(directory), key, None).await;
             Err(error.into())
         }
         Err(error) => {
@@ -108,55 +108,55 @@ pub async fn launch(host: &Arc<Host>, mut plan: StartPlan) -> Result<Machine, Ma
 }
 
 async fn prepare_and_spawn(
-    host: &Arc<Host>,
+    host: &Arc<Hypervisor>,
     directory: &RuntimeDirectory,
     lock: &DirectoryLock,
     plan: StartPlan,
     tpm: Option<&Tpm>,
-) -> Result<(StartRecord, Channels, Held), MachineError> {
+) -> Result<(StartRecord, GuestChannels, ChildInfo), MachineError> {
     let StartPlan {
         id,
         attempt,
         spec,
-        facts,
-        mut placed,
+        capabilities,
+        mut resources,
         taps,
         seed,
         tpm: _,
         lease,
     } = plan;
-    let descriptors = number_descriptors(lock, &taps, tpm, &mut placed);
+    let descriptors = number_descriptors(lock, &taps, tpm, &mut resources);
     if let Some(seed) = seed {
         let owner = host.run_as.as_ref().map(|owner| (owner.uid, owner.gid));
         directory.write_seed(&seed.image, owner)?;
-        placed.seed = Some(seed.serial);
+        resources.seed = Some(seed.serial);
     }
-    let line = command_line(&spec, id, &facts, &placed)?;
+    let line = command_line(&spec, id, &capabilities, &resources)?;
     let owner = host.run_as.as_ref();
     let socket_owner = owner.map(|owner| SocketOwner {
         uid: owner.uid,
         gid: owner.gid,
     });
     if let Some(owner) = owner {
-        directory.give_to(owner.uid, owner.gid)?;
+        directory.chown(owner.uid, owner.gid)?;
     }
-    let channels = Channels::listen(directory, spec.name.as_str(), socket_owner)?;
+    let channels = GuestChannels::listen(directory, spec.name.as_str(), socket_owner)?;
     let record = StartRecord {
         id,
         attempt,
         spec,
-        host: facts,
-        placed,
+        host: capabilities,
+        placed: resources,
         slots: line.slots,
     };
     directory.write_record(&record)?;
-    let key = Key { vm: id, attempt };
+    let key = ChildKey { vm: id, attempt };
     let path = directory.path().to_string_lossy().into_owned();
-    let mut order = SpawnOrder::new(key, host.qemu.program().to_string_lossy(), path);
+    let mut order = SpawnRequest::new(key, host.qemu.program().to_string_lossy(), path);
     order.arguments = line.arguments;
     order.environment.insert("LC_ALL".to_owned(), "C.UTF-8".to_owned());
-    order.output = Output::File(file::QEMU_LOG.to_owned());
-    order.descriptors = (LOCK_NUMBER..).take(descriptors.len()).collect();
+    order.output = OutputTarget::File(file::QEMU_LOG.to_owned());
+    order.descriptors = (LOCK_FD..).take(descriptors.len()).collect();
     order.owner = host.run_as.clone();
     order.open_files = Some(OPEN_FILES);
     order.oom_score_adj = OOM_SCORE;
@@ -168,26 +168,26 @@ async fn prepare_and_spawn(
         cpu_weight: None,
         memory_max: None,
     });
-    let held = host.guard_client.spawn(&order, &descriptors).await?;
-    Ok((record, channels, held))
+    let supervised = host.guard_client.spawn(&order, &descriptors).await?;
+    Ok((record, channels, supervised))
 }
 
-/// The descriptors that QEMU inherits. Their numbers, from [`LOCK_NUMBER`] on, are noted for its command line.
+/// The descriptors that QEMU inherits. Their numbers, from [`LOCK_FD`] on, are noted for its command line.
 fn number_descriptors<'a>(
     lock: &'a DirectoryLock,
     taps: &'a BTreeMap<ShortName, Vec<OwnedFd>>,
     tpm: Option<&'a Tpm>,
-    placed: &mut Placed,
+    resources: &mut VmResources,
 ) -> Vec<BorrowedFd<'a>> {
     let mut descriptors = vec![lock.as_fd()];
     for (nic, queues) in taps {
-        let first = LOCK_NUMBER + descriptors.len() as i32;
+        let first = LOCK_FD + descriptors.len() as i32;
         let numbers = (first..).take(queues.len()).collect();
-        placed.taps.insert(nic.clone(), numbers);
+        resources.taps.insert(nic.clone(), numbers);
         descriptors.extend(queues.iter().map(AsFd::as_fd));
     }
     if let Some(tpm) = tpm {
-        placed.tpm = Some(LOCK_NUMBER + descriptors.len() as i32);
+        resources.tpm = Some(LOCK_FD + descriptors.len() as i32);
         descriptors.push(tpm.as_fd());
     }
     descriptors
@@ -195,66 +195,73 @@ fn number_descriptors<'a>(
 
 /// Waits for the monitor of a process that has just been started.
 async fn connect_first(
-    host: &Arc<Host>,
+    host: &Arc<Hypervisor>,
     directory: Arc<RuntimeDirectory>,
     record: StartRecord,
-    channels: Channels,
-    held: Held,
+    channels: GuestChannels,
+    supervised: ChildInfo,
 ) -> Result<Machine, MachineError> {
-    let lifeline = match host.guard_client.watch(&held).await {
-        Ok(lifeline) => lifeline,
+    let process = match host.guard_client.watch(&supervised).await {
+        Ok(process) => process,
         Err(error) => {
             // Either the process ended so early that there is nothing to watch, or the guard has a problem.
-            undo(host, directory, held.key, None).await;
+            abort_start(host, directory, supervised.key, None).await;
             return Err(error.into());
         }
     };
     let connected = tokio::select! {
-        () = lifeline.ended() => None,
-        connected = await_monitor(directory.path().join(file::QMP_SOCKET), held.pid) => Some(connected),
+        () = process.wait_for_exit() => None,
+        connected = await_monitor(directory.path().join(file::QMP_SOCKET), supervised.pid) => Some(connected),
     };
-    let said = last_words(&directory.path());
+    let output = log_tail(&directory.path());
     let failure = match connected {
         Some(Ok(reached)) => match limit_disks(&reached.connection.qmp, &record.spec).await {
             Ok(()) => {
-                return Ok(adopt_process(
+                return Ok(spawn_task(
                     host,
                     directory,
                     record,
                     channels,
-                    held,
-                    lifeline,
+                    supervised,
+                    process,
                     Some(reached),
                 ));
             }
             Err(error) => error,
         },
-        Some(Err(source)) => MachineError::Monitor { source, said },
-        None => MachineError::EndedAtStart { said },
+        Some(Err(source)) => MachineError::Monitor { source, output },
+        None => MachineError::ExitedAtStart { output },
     };
-    undo(host, directory, held.key, Some(lifeline)).await;
+    abort_start(host, directory, supervised.key, Some(process)).await;
     Err(failure)
 }
 
 /// Ends a process after a failed start, and cleans up.
-async fn undo(host: &Host, directory: Arc<RuntimeDirectory>, key: Key, lifeline: Option<Lifeline>) {
+async fn abort_start(
+    host: &Hypervisor,
+    directory: Arc<RuntimeDirectory>,
+    key: ChildKey,
+    process: Option<ProcessHandle>,
+) {
     if let Err(error) = host.guard_client.kill(key).await {
         tracing::warn!(vm = %key.vm, %error, "cannot kill QEMU after a failed start");
         return;
     }
-    if let Some(lifeline) = lifeline
-        && tokio::time::timeout(patience::KILL, lifeline.ended()).await.is_err()
+    if let Some(process) = process
+        && tokio::time::timeout(timeouts::KILL, process.wait_for_exit())
+            .await
+            .is_err()
     {
         tracing::warn!(vm = %key.vm, "QEMU did not exit after a failed start");
         return;
     }
-    host.guard_client.collect(key, patience::COLLECT).await;
-    clear(directory).await;
+    host.guard_client.collect(key, timeouts::COLLECT).await;
+    remove_directory(directory).await;
 }
 
 /// Removes the directory of a process that is gone, which the lock proves.
-pub(super) async fn clear(directory: Arc<RuntimeDirectory>) {
-    let deadline = Instant::now() + patience::COLLECT;
+pub(super) async fn remove_directory(directory: Arc<RuntimeDirectory>) {
+    let deadline = Instant::now() + timeouts::COLLECT;
     loop {
         match directory.lock() {
             Ok(lock) => {
@@ -265,7 +272,7 @@ pub(super) async fn clear(directory: Arc<RuntimeDirectory>) {
                 return;
             }
             Err(crate::runtime::RuntimeError::Locked { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(LOOK_FOR_MONITOR_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(crate::runtime::RuntimeError::Gone { .. }) => return,
             Err(error) => {
@@ -277,28 +284,28 @@ pub(super) async fn clear(directory: Arc<RuntimeDirectory>) {
 }
 
 /// A QEMU that still makes progress is slow and not broken, and gets more time.
-async fn await_monitor(path: std::path::PathBuf, pid: i32) -> Result<Reached, ConnectError> {
+async fn await_monitor(path: std::path::PathBuf, pid: i32) -> Result<ConnectedMonitor, ConnectError> {
     let progress = || std::fs::read(format!("/proc/{pid}/schedstat")).ok();
     let begun = Instant::now();
     loop {
-        let (before, asked) = (progress(), Instant::now());
+        let (before, attempt_start) = (progress(), Instant::now());
         let reached = try_monitor(&path).await;
-        let is_slow = asked.elapsed() >= patience::GREETING && progress() != before;
+        let is_slow = attempt_start.elapsed() >= timeouts::GREETING && progress() != before;
         match reached {
-            Err(_) if is_slow && begun.elapsed() < patience::SLOW_START => {}
+            Err(_) if is_slow && begun.elapsed() < timeouts::SLOW_START => {}
             reached => return reached,
         }
     }
 }
 
-async fn try_monitor(path: &std::path::Path) -> Result<Reached, ConnectError> {
-    let deadline = Instant::now() + patience::GREETING;
+async fn try_monitor(path: &std::path::Path) -> Result<ConnectedMonitor, ConnectError> {
+    let deadline = Instant::now() + timeouts::GREETING;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        match reach(path, left).await {
+        match connect_monitor(path, left).await {
             // The socket does not exist yet, or QEMU does not listen yet.
             Err(ConnectError::Socket(_)) if Instant::now() < deadline => {
-                tokio::time::sleep(LOOK_FOR_MONITOR_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             reached => return reached,
         }
@@ -306,42 +313,45 @@ async fn try_monitor(path: &std::path::Path) -> Result<Reached, ConnectError> {
 }
 
 /// A connected monitor, and the state it reported.
-pub(super) struct Reached {
-    pub connection: Connection,
+pub(super) struct ConnectedMonitor {
+    pub connection: QmpConnection,
     pub qemu: QemuRunState,
     /// The disk error that paused the guest, if any: its event came while no server was connected.
-    pub trouble: Option<DiskTrouble>,
+    pub disk_error: Option<DiskIoError>,
     pub agent_port_open: bool,
 }
 
 /// Connects and queries QEMU's run state.
-pub(super) async fn reach(path: &std::path::Path, within: Duration) -> Result<Reached, ConnectError> {
-    let connection = qmp::connect(path, within).await?;
-    let qemu = query_status(&connection.qmp, within)
+pub(super) async fn connect_monitor(
+    path: &std::path::Path,
+    timeout: Duration,
+) -> Result<ConnectedMonitor, ConnectError> {
+    let connection = qmp::connect(path, timeout).await?;
+    let qemu = query_status(&connection.qmp, timeout)
         .await
         .map_err(|source| ConnectError::Negotiation {
             path: path.to_owned(),
             source,
         })?;
-    let trouble = match qemu {
-        QemuRunState::IoError => DiskTrouble::find(&connection.qmp, within).await,
+    let disk_error = match qemu {
+        QemuRunState::IoError => DiskIoError::find(&connection.qmp, timeout).await,
         _ => None,
     };
-    let agent_port_open = is_agent_port_open(&connection.qmp, within).await;
-    Ok(Reached {
+    let agent_port_open = is_agent_port_open(&connection.qmp, timeout).await;
+    Ok(ConnectedMonitor {
         connection,
         qemu,
-        trouble,
+        disk_error,
         agent_port_open,
     })
 }
 
 /// Takes over a running process. If its monitor does not respond, the machine is unreachable until it does.
-pub async fn take_over(
-    host: &Arc<Host>,
+pub async fn reattach(
+    host: &Arc<Hypervisor>,
     directory: RuntimeDirectory,
     record: StartRecord,
-    held: Held,
+    supervised: ChildInfo,
 ) -> Result<Machine, MachineError> {
     let owner = host.run_as.as_ref().map(|owner| SocketOwner {
         uid: owner.uid,
@@ -349,95 +359,104 @@ pub async fn take_over(
     });
     let directory = Arc::new(directory);
     // This comes first, because QEMU connects to these channels by itself within a second.
-    let channels = Channels::take_over(&directory, record.spec.name.as_str(), owner)?;
-    let lifeline = host.guard_client.watch(&held).await?;
+    let channels = GuestChannels::reattach(&directory, record.spec.name.as_str(), owner)?;
+    let process = host.guard_client.watch(&supervised).await?;
     let path = directory.path().join(file::QMP_SOCKET);
-    let is_held = held.lease.is_some_and(|lease| lease.frozen);
-    let reached = match reach_unless(is_held, &path).await {
+    let is_held = supervised.lease.is_some_and(|lease| lease.frozen);
+    let reached = match connect_unless_stopped(is_held, &path).await {
         None => None,
-        Some(Ok(reached)) if reached.connection.qmp.peer_pid().is_some_and(|pid| pid != held.pid) => {
-            tracing::warn!(vm = %held.key.vm, pid = held.pid, "the QEMU monitor socket belongs to another process");
+        Some(Ok(reached))
+            if reached
+                .connection
+                .qmp
+                .peer_pid()
+                .is_some_and(|pid| pid != supervised.pid) =>
+        {
+            tracing::warn!(vm = %supervised.key.vm, pid = supervised.pid, "the QEMU monitor socket belongs to another process");
             None
         }
         Some(Ok(reached)) => Some(reached),
         Some(Err(error)) => {
-            tracing::warn!(vm = %held.key.vm, pid = held.pid, %error, "the QEMU monitor is not responding");
+            tracing::warn!(vm = %supervised.key.vm, pid = supervised.pid, %error, "the QEMU monitor is not responding");
             None
         }
     };
-    let mut ledger = Ledger {
+    let mut editor = RecordEditor {
         directory: Arc::clone(&directory),
         record,
     };
     if let Some(reached) = &reached
-        && let Err(error) = forget_missing(&reached.connection.qmp, &mut ledger).await
+        && let Err(error) = prune_missing(&reached.connection.qmp, &mut editor).await
     {
-        tracing::warn!(vm = %held.key.vm, %error, "failed to compare the devices with the runtime record");
+        tracing::warn!(vm = %supervised.key.vm, %error, "failed to compare the devices with the runtime record");
     }
     // The last server may have died before it had set them.
     if let Some(reached) = &reached
-        && let Err(error) = limit_disks(&reached.connection.qmp, &ledger.record.spec).await
+        && let Err(error) = limit_disks(&reached.connection.qmp, &editor.record.spec).await
     {
-        tracing::warn!(vm = %held.key.vm, %error, "failed to apply disk limits");
+        tracing::warn!(vm = %supervised.key.vm, %error, "failed to apply disk limits");
     }
-    let record = ledger.record;
-    Ok(adopt_process(
-        host, directory, record, channels, held, lifeline, reached,
+    let record = editor.record;
+    Ok(spawn_task(
+        host, directory, record, channels, supervised, process, reached,
     ))
 }
 
 /// A process that the guard has stopped does not respond, so there is no point in waiting for it.
-async fn reach_unless(is_stopped: bool, path: &std::path::Path) -> Option<Result<Reached, ConnectError>> {
+async fn connect_unless_stopped(
+    is_stopped: bool,
+    path: &std::path::Path,
+) -> Option<Result<ConnectedMonitor, ConnectError>> {
     match is_stopped {
         true => None,
-        false => Some(reach(path, patience::COMMAND).await),
+        false => Some(connect_monitor(path, timeouts::COMMAND).await),
     }
 }
 
-fn adopt_process(
-    host: &Arc<Host>,
+fn spawn_task(
+    host: &Arc<Hypervisor>,
     directory: Arc<RuntimeDirectory>,
     record: StartRecord,
-    channels: Channels,
-    held: Held,
-    lifeline: Lifeline,
-    reached: Option<Reached>,
+    channels: GuestChannels,
+    supervised: ChildInfo,
+    process: ProcessHandle,
+    reached: Option<ConnectedMonitor>,
 ) -> Machine {
     let mut state = MachineState {
-        phase: Phase::Unreachable,
+        phase: QemuPhase::Unreachable,
         qemu: QemuRunState::PreLaunch,
-        pid: held.pid,
-        leased: held.lease.is_some(),
-        frozen: held.lease.is_some_and(|lease| lease.frozen) || directory.is_marked_frozen(),
+        pid: supervised.pid,
+        leased: supervised.lease.is_some(),
+        frozen: supervised.lease.is_some_and(|lease| lease.frozen) || directory.is_marked_frozen(),
         resets: 0,
         agent_port_open: false,
-        disk_trouble: None,
+        disk_error: None,
         action: None,
-        last_words: String::new(),
+        log_tail: String::new(),
         spec: Arc::new(record.spec.clone()),
     };
     let monitor = match reached {
-        None => Monitor::Lost,
-        Some(Reached {
+        None => MonitorState::Lost,
+        Some(ConnectedMonitor {
             connection,
             qemu,
-            trouble,
+            disk_error,
             agent_port_open,
         }) => {
-            state.disk_trouble = trouble;
+            state.disk_error = disk_error;
             state.agent_port_open = agent_port_open;
-            state.phase = super::phase::follow(state.phase, &super::phase::Signal::Reported(qemu.clone()));
+            state.phase = super::phase::next_phase(state.phase, &super::phase::PhaseEvent::Reported(qemu.clone()));
             state.qemu = qemu;
-            Monitor::Connected(connection)
+            MonitorState::Connected(connection)
         }
     };
-    Task::spawn(
+    MachineTask::spawn(
         Arc::clone(host),
         directory,
         record,
         Arc::new(channels),
-        held.key,
-        lifeline,
+        supervised.key,
+        process,
         monitor,
         state,
     )
@@ -461,7 +480,7 @@ mod tests {
         let for_busy = waited(busy.id().cast_signed()).await;
         busy.kill().unwrap();
         busy.wait().unwrap();
-        assert!(for_busy >= patience::GREETING * 2, "{for_busy:?}");
-        assert!(waited(busy.id().cast_signed()).await < patience::GREETING * 2);
+        assert!(for_busy >= timeouts::GREETING * 2, "{for_busy:?}");
+        assert!(waited(busy.id().cast_signed()).await < timeouts::GREETING * 2);
     }
 }

@@ -2,98 +2,98 @@
 
 use std::sync::Arc;
 
-use plasmavmc_guard::wire::Key;
+use plasmavmc_guard::wire::ChildKey;
 use plasmavmc_types::QemuRunState;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::course::{Answer, Outcome, Pending, UnderWay, carry_out, poll, reply};
-use super::devices::Ledger;
+use super::context::{GuestChannels, MachineContext, log_tail, query_status};
+use super::devices::RecordEditor;
+use super::dispatch::{ActionInProgress, ActionOutcome, OptionalFuture, ReplySender, execute, poll, reply};
 use super::error::MachineError;
-use super::handle::{Done, Machine, Order, Work};
-use super::hands::{Channels, Hands, last_words, query_status};
-use super::lease::{Thaw, poll_thaw};
-use super::phase::{Signal, admit, follow};
-use super::start::{Reached, clear, reach};
-use super::{Action, Host, MachineState, Phase, patience};
-use crate::guard_client::Lifeline;
-use crate::qmp::{ConnectError, Connection, Event, EventsError, QmpError};
+use super::handle::{ActionOutput, Machine, MachineCommand, MachineRequest};
+use super::lease::{PendingThaw, poll_thaw};
+use super::phase::{PhaseEvent, admit, next_phase};
+use super::start::{ConnectedMonitor, connect_monitor, remove_directory};
+use super::{Hypervisor, MachineAction, MachineState, QemuPhase, timeouts};
+use crate::guard_client::ProcessHandle;
+use crate::qmp::{ConnectError, EventsError, QmpConnection, QmpError, QmpEvent};
 use crate::runtime::{RuntimeDirectory, StartRecord, file};
 
 /// Orders that may wait while the task handles another.
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// The connection to QEMU's monitor.
-pub(super) enum Monitor {
-    Connected(Connection),
+pub(super) enum MonitorState {
+    Connected(QmpConnection),
     Lost,
 }
 
-pub(super) struct Task {
-    host: Arc<Host>,
+pub(super) struct MachineTask {
+    host: Arc<Hypervisor>,
     pub(super) directory: Arc<RuntimeDirectory>,
     record: StartRecord,
-    pub(super) key: Key,
-    lifeline: Arc<Lifeline>,
-    pub(super) monitor: Monitor,
-    pub(super) channels: Arc<Channels>,
+    pub(super) key: ChildKey,
+    process: Arc<ProcessHandle>,
+    pub(super) monitor: MonitorState,
+    pub(super) channels: Arc<GuestChannels>,
     pub(super) state: watch::Sender<MachineState>,
-    seen: watch::Receiver<MachineState>,
-    orders: mpsc::Receiver<Order>,
-    under_way: Option<UnderWay>,
+    state_receiver: watch::Receiver<MachineState>,
+    requests: mpsc::Receiver<MachineRequest>,
+    in_progress: Option<ActionInProgress>,
     /// A running status query. It is repeated if an event arrives meanwhile.
-    question: Pending<Result<QemuRunState, QmpError>>,
+    status_query: OptionalFuture<Result<QemuRunState, QmpError>>,
     is_outdated: bool,
-    reconnect: Pending<Result<Reached, ConnectError>>,
+    reconnect: OptionalFuture<Result<ConnectedMonitor, ConnectError>>,
     /// The caller that waits for the guest to continue. The thaw begins as soon as the monitor responds.
-    pub(super) thaw: Option<Thaw>,
+    pub(super) thaw: Option<PendingThaw>,
     heartbeat: Interval,
 }
 
 /// The reasons why the task wakes up.
-enum Wake {
+enum TaskWakeup {
     ProcessEnded,
-    Order(Option<Order>),
-    Action(Outcome),
-    Event(Result<Event, EventsError>),
-    Answered(Result<QemuRunState, QmpError>),
-    Reached(Result<Reached, ConnectError>),
+    Request(Option<MachineRequest>),
+    Action(ActionOutcome),
+    Event(Result<QmpEvent, EventsError>),
+    Status(Result<QemuRunState, QmpError>),
+    Reconnected(Result<ConnectedMonitor, ConnectError>),
     Thawed(Result<QemuRunState, QmpError>),
     Heartbeat,
 }
 
-impl Task {
+impl MachineTask {
     #[expect(
         clippy::too_many_arguments,
         reason = "all that a machine consists of, handed over once"
     )]
     pub fn spawn(
-        host: Arc<Host>,
+        host: Arc<Hypervisor>,
         directory: Arc<RuntimeDirectory>,
         record: StartRecord,
-        channels: Arc<Channels>,
-        key: Key,
-        lifeline: Lifeline,
-        monitor: Monitor,
+        channels: Arc<GuestChannels>,
+        key: ChildKey,
+        process: ProcessHandle,
+        monitor: MonitorState,
         state: MachineState,
     ) -> Machine {
-        let (orders, taken) = mpsc::channel(QUEUE);
-        let (state, seen) = watch::channel(state);
-        let mut heartbeat = tokio::time::interval(patience::HEARTBEAT);
+        let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
+        let (state, state_receiver) = watch::channel(state);
+        let mut heartbeat = tokio::time::interval(timeouts::HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let task = Self {
             host,
             directory,
             record,
             key,
-            lifeline: Arc::new(lifeline),
+            process: Arc::new(process),
             monitor,
             channels: Arc::clone(&channels),
             state,
-            seen: seen.clone(),
-            orders: taken,
-            under_way: None,
-            question: None,
+            state_receiver: state_receiver.clone(),
+            requests: taken,
+            in_progress: None,
+            status_query: None,
             is_outdated: false,
             reconnect: None,
             thaw: None,
@@ -102,128 +102,128 @@ impl Task {
         tokio::spawn(task.run());
         Machine {
             key,
-            orders,
-            state: seen,
+            requests,
+            state: state_receiver,
             channels,
             policy: None,
         }
     }
 
     async fn run(mut self) {
-        self.seek_monitor();
+        self.start_reconnect();
         loop {
-            match self.wake().await {
-                Wake::ProcessEnded => return self.end().await,
-                Wake::Order(None) => return,
-                Wake::Order(Some(Order {
-                    work: Work::Close,
-                    answer,
+            match self.next_wakeup().await {
+                TaskWakeup::ProcessEnded => return self.handle_exit().await,
+                TaskWakeup::Request(None) => return,
+                TaskWakeup::Request(Some(MachineRequest {
+                    command: MachineCommand::Close,
+                    reply_to,
                 })) => {
                     self.close().await;
-                    let _ = answer.send(Ok(Done::default()));
+                    let _ = reply_to.send(Ok(ActionOutput::default()));
                     return;
                 }
-                Wake::Order(Some(Order { work, answer })) => match work {
-                    Work::Freeze => self.freeze(answer),
-                    Work::NoteFrozen => self.note_frozen(answer),
-                    Work::NoteLease(is_leased) => self.note_lease(is_leased, answer),
-                    Work::Thaw => self.begin_thaw(answer),
-                    Work::Monitor => self.lend_monitor(answer),
-                    work => self.take_order(Order { work, answer }),
+                TaskWakeup::Request(Some(MachineRequest { command, reply_to })) => match command {
+                    MachineCommand::Freeze => self.freeze(reply_to),
+                    MachineCommand::MarkFrozen => self.mark_frozen(reply_to),
+                    MachineCommand::SetLeased(is_leased) => self.set_leased(is_leased, reply_to),
+                    MachineCommand::Thaw => self.begin_thaw(reply_to),
+                    MachineCommand::GetMonitor => self.share_monitor(reply_to),
+                    command => self.handle_request(MachineRequest { command, reply_to }),
                 },
-                Wake::Action(outcome) => self.action_ended(outcome),
-                Wake::Event(Ok(event)) => self.note(&event),
-                Wake::Event(Err(EventsError::Lagged { missed })) => {
+                TaskWakeup::Action(outcome) => self.action_ended(outcome),
+                TaskWakeup::Event(Ok(event)) => self.handle_event(&event),
+                TaskWakeup::Event(Err(EventsError::Lagged { missed })) => {
                     tracing::warn!(vm = %self.key.vm, missed, "QEMU events were lost");
-                    self.ask();
+                    self.refresh_status();
                 }
-                Wake::Event(Err(EventsError::Closed)) => self.lose_monitor("connection closed"),
-                Wake::Answered(Ok(state)) => self.answered(state),
-                Wake::Answered(Err(error)) => self.lose_monitor(&error.to_string()),
-                Wake::Reached(Ok(Reached {
+                TaskWakeup::Event(Err(EventsError::Closed)) => self.handle_monitor_loss("connection closed"),
+                TaskWakeup::Status(Ok(state)) => self.handle_status(state),
+                TaskWakeup::Status(Err(error)) => self.handle_monitor_loss(&error.to_string()),
+                TaskWakeup::Reconnected(Ok(ConnectedMonitor {
                     connection,
                     qemu,
-                    trouble,
+                    disk_error,
                     agent_port_open,
                 })) => {
                     tracing::info!(vm = %self.key.vm, "QEMU is responding again");
-                    self.monitor = Monitor::Connected(connection);
+                    self.monitor = MonitorState::Connected(connection);
                     self.state.send_modify(|state| {
-                        state.disk_trouble = trouble;
+                        state.disk_error = disk_error;
                         state.agent_port_open = agent_port_open;
                     });
-                    self.report(qemu);
-                    self.go_on_thawing();
+                    self.set_run_state(qemu);
+                    self.continue_thaw();
                 }
-                Wake::Thawed(result) => self.thawed(result),
-                Wake::Reached(Err(_)) => self.seek_monitor(),
-                Wake::Heartbeat => {
+                TaskWakeup::Thawed(result) => self.finish_thaw(result),
+                TaskWakeup::Reconnected(Err(_)) => self.start_reconnect(),
+                TaskWakeup::Heartbeat => {
                     // A stopped process does not respond.
                     if !self.state.borrow().frozen {
-                        self.ask();
+                        self.refresh_status();
                     }
                     self.cap_logs();
                 }
             }
-            self.finish_if_due();
+            self.quit_if_powered_off();
         }
     }
 
-    async fn wake(&mut self) -> Wake {
+    async fn next_wakeup(&mut self) -> TaskWakeup {
         let Self {
-            lifeline,
-            orders,
-            under_way,
+            process,
+            requests,
+            in_progress,
             monitor,
-            question,
+            status_query,
             reconnect,
             thaw,
             heartbeat,
             ..
         } = self;
         let action = async {
-            match under_way {
-                Some(under_way) => under_way.course.as_mut().await,
+            match in_progress {
+                Some(in_progress) => in_progress.future.as_mut().await,
                 None => std::future::pending().await,
             }
         };
         let event = async {
             match monitor {
-                Monitor::Connected(connection) => connection.events.next().await,
-                Monitor::Lost => std::future::pending().await,
+                MonitorState::Connected(connection) => connection.events.next().await,
+                MonitorState::Lost => std::future::pending().await,
             }
         };
         let woken = tokio::select! {
             biased;
-            () = lifeline.ended() => Wake::ProcessEnded,
-            outcome = action => Wake::Action(outcome),
-            event = event => Wake::Event(event),
-            order = orders.recv() => Wake::Order(order),
-            answer = poll(question) => Wake::Answered(answer),
-            reached = poll(reconnect) => Wake::Reached(reached),
-            thawed = poll_thaw(thaw) => Wake::Thawed(thawed),
-            _ = heartbeat.tick() => Wake::Heartbeat,
+            () = process.wait_for_exit() => TaskWakeup::ProcessEnded,
+            outcome = action => TaskWakeup::Action(outcome),
+            event = event => TaskWakeup::Event(event),
+            order = requests.recv() => TaskWakeup::Request(order),
+            answer = poll(status_query) => TaskWakeup::Status(answer),
+            reached = poll(reconnect) => TaskWakeup::Reconnected(reached),
+            thawed = poll_thaw(thaw) => TaskWakeup::Thawed(thawed),
+            _ = heartbeat.tick() => TaskWakeup::Heartbeat,
         };
         match &woken {
-            Wake::Answered(_) => self.question = None,
-            Wake::Reached(_) => self.reconnect = None,
+            TaskWakeup::Status(_) => self.status_query = None,
+            TaskWakeup::Reconnected(_) => self.reconnect = None,
             _ => {}
         }
         woken
     }
 
-    fn signal(&self, signal: &Signal) {
+    fn apply_event(&self, signal: &PhaseEvent) {
         self.state.send_if_modified(|state| {
-            let phase = follow(state.phase, signal);
+            let phase = next_phase(state.phase, signal);
             let is_new = phase != state.phase;
             state.phase = phase;
             is_new
         });
     }
 
-    pub(super) fn report(&self, qemu: QemuRunState) {
+    pub(super) fn set_run_state(&self, qemu: QemuRunState) {
         self.state.send_if_modified(|state| {
-            let phase = follow(state.phase, &Signal::Reported(qemu.clone()));
+            let phase = next_phase(state.phase, &PhaseEvent::Reported(qemu.clone()));
             let is_new = phase != state.phase || qemu != state.qemu;
             state.phase = phase;
             state.qemu = qemu;
@@ -233,106 +233,106 @@ impl Task {
 
     /// Queries QEMU's run state. If a query is already running, its response may be older than the newest event, so the
     /// query is repeated.
-    pub(super) fn ask(&mut self) {
-        if self.question.is_some() {
+    pub(super) fn refresh_status(&mut self) {
+        if self.status_query.is_some() {
             self.is_outdated = true;
-        } else if let Monitor::Connected(connection) = &self.monitor {
+        } else if let MonitorState::Connected(connection) = &self.monitor {
             let qmp = connection.qmp.clone();
-            self.question = Some(Box::pin(async move { query_status(&qmp, patience::COMMAND).await }));
+            self.status_query = Some(Box::pin(async move { query_status(&qmp, timeouts::COMMAND).await }));
         }
     }
 
-    fn answered(&mut self, state: QemuRunState) {
+    fn handle_status(&mut self, state: QemuRunState) {
         if std::mem::take(&mut self.is_outdated) {
-            self.ask();
+            self.refresh_status();
         } else if state != QemuRunState::Paused || !self.directory.is_marked_halted() {
             // The milliseconds in which a replica joins or leaves are no pause that anybody should see.
-            self.report(state);
+            self.set_run_state(state);
         }
     }
 
-    pub(super) fn lose_monitor(&mut self, why: &str) {
-        if matches!(self.monitor, Monitor::Connected(_)) {
-            let is_expected = self.state.borrow().phase.ends_qemu();
+    pub(super) fn handle_monitor_loss(&mut self, why: &str) {
+        if matches!(self.monitor, MonitorState::Connected(_)) {
+            let is_expected = self.state.borrow().phase.is_exiting();
             match is_expected {
                 true => tracing::debug!(vm = %self.key.vm, why, "QEMU monitor closed"),
                 false => tracing::warn!(vm = %self.key.vm, why, "QEMU monitor connection lost"),
             }
         }
-        self.monitor = Monitor::Lost;
-        self.question = None;
+        self.monitor = MonitorState::Lost;
+        self.status_query = None;
         self.is_outdated = false;
-        self.signal(&Signal::MonitorLost);
-        self.seek_monitor();
+        self.apply_event(&PhaseEvent::MonitorLost);
+        self.start_reconnect();
     }
 
-    fn seek_monitor(&mut self) {
-        if self.reconnect.is_some() || matches!(self.monitor, Monitor::Connected(_)) {
+    fn start_reconnect(&mut self) {
+        if self.reconnect.is_some() || matches!(self.monitor, MonitorState::Connected(_)) {
             return;
         }
         let path = self.directory.path().join(file::QMP_SOCKET);
         self.reconnect = Some(Box::pin(async move {
-            tokio::time::sleep(patience::RECONNECT).await;
-            reach(&path, patience::COMMAND).await
+            tokio::time::sleep(timeouts::RECONNECT).await;
+            connect_monitor(&path, timeouts::COMMAND).await
         }));
     }
 
-    fn take_order(&mut self, Order { work, answer }: Order) {
-        let Some(action) = work.action() else { return };
+    fn handle_request(&mut self, MachineRequest { command, reply_to }: MachineRequest) {
+        let Some(action) = command.action() else { return };
         let phase = self.state.borrow().phase;
         let refused = match admit(phase, action) {
-            Err(reason) => Some(MachineError::NotNow { action, reason }),
-            Ok(()) => match &self.under_way {
-                Some(other) if action != Action::Kill || other.action == Action::Kill => Some(MachineError::Busy {
-                    action,
-                    other: other.action,
-                }),
+            Err(reason) => Some(MachineError::InvalidState { action, reason }),
+            Ok(()) => match &self.in_progress {
+                Some(other) if action != MachineAction::Kill || other.action == MachineAction::Kill => {
+                    Some(MachineError::Busy {
+                        action,
+                        other: other.action,
+                    })
+                }
                 _ => None,
             },
         };
         if let Some(error) = refused {
-            let _ = answer.send(Err(error));
+            let _ = reply_to.send(Err(error));
             return;
         }
-        if let Some(overtaken) = self.under_way.take() {
-            let error = MachineError::Overtaken {
-                action: overtaken.action,
-            };
-            reply(overtaken.answer, Err(error));
+        if let Some(aborted) = self.in_progress.take() {
+            let error = MachineError::Aborted { action: aborted.action };
+            reply(aborted.reply_to, Err(error));
         }
-        self.begin(action, work, Some(answer));
+        self.start_action(action, command, Some(reply_to));
     }
 
-    fn begin(&mut self, action: Action, work: Work, answer: Option<Answer>) {
+    fn start_action(&mut self, action: MachineAction, command: MachineCommand, reply_to: Option<ReplySender>) {
         self.state.send_modify(|state| {
-            state.phase = follow(state.phase, &Signal::Began(action));
+            state.phase = next_phase(state.phase, &PhaseEvent::ActionStarted(action));
             state.action = Some(action);
         });
-        let hands = Hands {
+        let context = MachineContext {
             host: Arc::clone(&self.host),
             key: self.key,
-            lifeline: Arc::clone(&self.lifeline),
+            process: Arc::clone(&self.process),
             qmp: match &self.monitor {
-                Monitor::Connected(connection) => Some(connection.qmp.clone()),
-                Monitor::Lost => None,
+                MonitorState::Connected(connection) => Some(connection.qmp.clone()),
+                MonitorState::Lost => None,
             },
             channels: Arc::clone(&self.channels),
-            policy: work.policy().unwrap_or(self.record.spec.agent),
-            seen: self.seen.clone(),
+            policy: command.policy().unwrap_or(self.record.spec.agent),
+            state: self.state_receiver.clone(),
         };
-        let ledger = Ledger {
+        let editor = RecordEditor {
             directory: Arc::clone(&self.directory),
             record: self.record.clone(),
         };
-        self.under_way = Some(UnderWay {
+        self.in_progress = Some(ActionInProgress {
             action,
-            answer,
-            course: Box::pin(carry_out(hands, work, ledger)),
+            reply_to,
+            future: Box::pin(execute(context, command, editor)),
         });
     }
 
-    fn action_ended(&mut self, outcome: Outcome) {
-        let Some(UnderWay { action, answer, .. }) = self.under_way.take() else {
+    fn action_ended(&mut self, outcome: ActionOutcome) {
+        let Some(ActionInProgress { action, reply_to, .. }) = self.in_progress.take() else {
             return;
         };
         if let Some(record) = outcome.record {
@@ -345,27 +345,27 @@ impl Task {
             if let Some(qemu) = outcome.qemu {
                 state.qemu = qemu;
             }
-            state.phase = follow(state.phase, &Signal::Ended(action, state.qemu.clone()));
+            state.phase = next_phase(state.phase, &PhaseEvent::ActionFinished(action, state.qemu.clone()));
             state.action = None;
         });
-        reply(answer, outcome.done);
-        self.ask();
+        reply(reply_to, outcome.result);
+        self.refresh_status();
     }
 
     /// If a guest has powered off by itself, its process still has to be ended.
-    fn finish_if_due(&mut self) {
-        let is_off = matches!(self.state.borrow().phase, Phase::PoweredOff(_));
-        if is_off && self.under_way.is_none() {
-            self.begin(Action::Finish, Work::Kill, None);
+    fn quit_if_powered_off(&mut self) {
+        let is_off = matches!(self.state.borrow().phase, QemuPhase::PoweredOff(_));
+        if is_off && self.in_progress.is_none() {
+            self.start_action(MachineAction::Quit, MachineCommand::Kill, None);
         }
     }
 
     /// Handles the end of the process. Reports it only once no process holds the directory's lock any more.
-    async fn end(mut self) {
-        let exit = self.host.guard_client.collect(self.key, patience::COLLECT).await;
+    async fn handle_exit(mut self) {
+        let exit = self.host.guard_client.collect(self.key, timeouts::COLLECT).await;
         // A SHUTDOWN event just before the end shows why the process ended.
-        if let Monitor::Connected(connection) = &mut self.monitor {
-            let rest = tokio::time::timeout(patience::COMMAND, async {
+        if let MonitorState::Connected(connection) = &mut self.monitor {
+            let rest = tokio::time::timeout(timeouts::COMMAND, async {
                 let mut events = Vec::new();
                 while let Ok(event) = connection.events.next().await {
                     events.push(event);
@@ -373,32 +373,39 @@ impl Task {
                 events
             });
             for event in rest.await.unwrap_or_default() {
-                self.note(&event);
+                self.handle_event(&event);
             }
         }
-        let said = last_words(&self.directory.path());
-        clear(Arc::clone(&self.directory)).await;
+        let output = log_tail(&self.directory.path());
+        remove_directory(Arc::clone(&self.directory)).await;
         self.state.send_modify(|state| {
-            state.phase = follow(state.phase, &Signal::ProcessEnded(exit));
-            state.last_words = said;
+            state.phase = next_phase(state.phase, &PhaseEvent::ProcessEnded(exit));
+            state.log_tail = output;
         });
         let cause = self.state.borrow().phase;
         tracing::info!(vm = %self.key.vm, ?cause, "QEMU exited");
-        if let Some(UnderWay { action, answer, course }) = self.under_way.take() {
-            let reason = super::NotNow::Gone;
-            let outcome = tokio::time::timeout(patience::COMMAND, course).await;
-            let done = outcome.map_or(Err(MachineError::NotNow { action, reason }), |outcome| outcome.done);
-            reply(answer, done);
+        if let Some(ActionInProgress {
+            action,
+            reply_to,
+            future,
+        }) = self.in_progress.take()
+        {
+            let reason = super::PhaseError::Gone;
+            let outcome = tokio::time::timeout(timeouts::COMMAND, future).await;
+            let done = outcome.map_or(Err(MachineError::InvalidState { action, reason }), |outcome| {
+                outcome.result
+            });
+            reply(reply_to, done);
         }
         self.state.send_modify(|state| state.action = None);
     }
 
     async fn close(&mut self) {
-        self.under_way = None;
-        self.question = None;
+        self.in_progress = None;
+        self.status_query = None;
         self.reconnect = None;
-        if let Monitor::Connected(connection) = std::mem::replace(&mut self.monitor, Monitor::Lost) {
-            let _ = tokio::time::timeout(patience::COMMAND, connection.qmp.close()).await;
+        if let MonitorState::Connected(connection) = std::mem::replace(&mut self.monitor, MonitorState::Lost) {
+            let _ = tokio::time::timeout(timeouts::COMMAND, connection.qmp.close()).await;
         }
     }
 }

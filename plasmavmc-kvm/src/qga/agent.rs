@@ -9,20 +9,20 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::answer::Limit;
-use super::conversation::Conversation;
 use super::error::QgaError;
-use super::owner::{Activity, Ask, Expect, Owner};
+use super::parser::ResponseParser;
+use super::response::ResponseLimit;
+use super::task::{AgentActivity, ExpectedReply, QgaRequest, QgaTask};
 use crate::channel::{Channel, ChannelState};
 use crate::qmp::whole_milliseconds;
 
 /// Commands that may wait for the owner task.
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 /// The maximum size of a command.
 const MAX_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 
 /// QEMU tries to connect once per second.
-const CONNECTS_WITHIN: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Limits how often we wait for a connection that keeps breaking.
 const CONNECT_TRIES: u32 = 5;
 
@@ -30,66 +30,66 @@ const CONNECT_TRIES: u32 = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AgentOptions {
     /// The timeout of a sync, after which the agent counts as absent.
-    pub sync_within: Duration,
+    pub sync_timeout: Duration,
 }
 
 impl Default for AgentOptions {
     fn default() -> Self {
         Self {
-            sync_within: Duration::from_secs(3),
+            sync_timeout: Duration::from_secs(3),
         }
     }
 }
 
 /// An agent that has just responded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Health {
+pub struct AgentPing {
     /// The duration of the sync and the ping together.
-    pub took: Duration,
+    pub round_trip: Duration,
 }
 
 /// A guest agent. It and its channel end when this is dropped or closed; use an `Arc` to share it.
 #[derive(Debug)]
-pub struct Agent {
+pub struct QgaClient {
     vm: String,
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<QgaRequest>,
     channel: watch::Receiver<ChannelState>,
-    activity: watch::Receiver<Activity>,
+    activity: watch::Receiver<AgentActivity>,
     /// Dropping it ends the owner task.
     _alive: oneshot::Sender<()>,
-    owner: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
-impl Agent {
+impl QgaClient {
     /// `vm` is the name for error messages. Needs a tokio runtime.
     pub fn attach(channel: Channel, vm: &str, options: AgentOptions) -> Self {
-        let (asks, taken) = mpsc::channel(QUEUE);
+        let (requests, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (alive, released) = oneshot::channel();
         let state = channel.state();
-        let (activity, active) = watch::channel(Activity::default());
-        let owner = Owner {
+        let (activity, active) = watch::channel(AgentActivity::default());
+        let task = QgaTask {
             vm: vm.to_owned(),
-            sync_within: options.sync_within,
+            sync_timeout: options.sync_timeout,
             sender: channel.sender(),
             channel,
-            asks: taken,
-            conversation: Conversation::new(),
+            requests: receiver,
+            parser: ResponseParser::new(),
             pending: VecDeque::new(),
             current: String::new(),
             activity,
         };
         Self {
             vm: vm.to_owned(),
-            asks,
+            requests,
             channel: state,
             activity: active,
             _alive: alive,
-            owner: tokio::spawn(owner.run(released)),
+            task: tokio::spawn(task.run(released)),
         }
     }
 
     /// What the agent does now, and when it answered last.
-    pub fn activity(&self) -> Activity {
+    pub fn activity(&self) -> AgentActivity {
         self.activity.borrow().clone()
     }
 
@@ -103,13 +103,13 @@ impl Agent {
     }
 
     /// Executes a command of the agent's schema.
-    pub async fn execute<C: Command>(&self, command: &C, within: Duration) -> Result<C::Ok, QgaError> {
+    pub async fn execute<C: Command>(&self, command: &C, timeout: Duration) -> Result<C::Ok, QgaError> {
         let arguments = serde_json::to_value(command).map_err(|error| QgaError::BadArguments {
             command: C::NAME.to_owned(),
             problem: error.to_string(),
         })?;
-        let answer = self.execute_raw(C::NAME, arguments, within).await?;
-        serde_json::from_value(answer).map_err(|error| QgaError::Unexpected {
+        let answer = self.execute_raw(C::NAME, arguments, timeout).await?;
+        serde_json::from_value(answer).map_err(|error| QgaError::InvalidResponse {
             vm: self.vm(),
             command: C::NAME.to_owned(),
             source: Arc::new(error),
@@ -117,17 +117,22 @@ impl Agent {
     }
 
     /// Executes any command. `arguments` is an object, or null for none.
-    pub async fn execute_raw(&self, command: &str, arguments: Value, within: Duration) -> Result<Value, QgaError> {
-        self.ask(command, arguments, Expect::Answer(Limit::for_command(command)), within)
-            .await
+    pub async fn execute_raw(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QgaError> {
+        self.request(
+            command,
+            arguments,
+            ExpectedReply::Response(ResponseLimit::for_command(command)),
+            timeout,
+        )
+        .await
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &self,
         command: &str,
         arguments: Value,
-        expect: Expect,
-        within: Duration,
+        expect: ExpectedReply,
+        timeout: Duration,
     ) -> Result<Value, QgaError> {
         let bytes = arguments.to_string().len();
         let is_sendable = arguments.is_object() || arguments.is_null();
@@ -140,23 +145,23 @@ impl Agent {
                 ),
             });
         }
-        let within = whole_milliseconds(within);
-        let deadline = Instant::now() + within;
+        let timeout = whole_milliseconds(timeout);
+        let deadline = Instant::now() + timeout;
         let (answer, answered) = oneshot::channel();
-        let ask = Ask {
+        let request = QgaRequest {
             name: command.to_owned(),
             arguments,
             expect,
-            within,
+            timeout,
             deadline,
-            answer: Some(answer),
+            reply_to: Some(answer),
         };
-        match tokio::time::timeout_at(deadline.into(), self.asks.send(ask)).await {
+        match tokio::time::timeout_at(deadline.into(), self.requests.send(request)).await {
             Err(_) => Err(QgaError::Busy {
                 vm: self.vm(),
                 command: command.to_owned(),
                 with: "many other commands".to_owned(),
-                after: within,
+                after: timeout,
             }),
             Ok(Err(_)) => Err(QgaError::Closed { vm: self.vm() }),
             // The owner task enforces the deadline, because only that task knows how far the command got.
@@ -168,36 +173,40 @@ impl Agent {
 
     /// Tries to queue a command, and does not wait for its result. Used to release resources when the caller cannot
     /// wait.
-    pub(super) fn ask_without_waiting(&self, command: &str, arguments: Value, within: Duration) {
-        let ask = Ask {
+    pub(super) fn request_detached(&self, command: &str, arguments: Value, timeout: Duration) {
+        let request = QgaRequest {
             name: command.to_owned(),
             arguments,
-            expect: Expect::Answer(Limit::SMALL),
-            within,
-            deadline: Instant::now() + within,
-            answer: None,
+            expect: ExpectedReply::Response(ResponseLimit::SMALL),
+            timeout,
+            deadline: Instant::now() + timeout,
+            reply_to: None,
         };
         // If the queue is full, the command is dropped.
-        let _ = self.asks.try_send(ask);
+        let _ = self.requests.try_send(request);
     }
 
     /// Whether an agent listens: proven by a sync and a ping, not by an open port. After a restart of the server, QEMU
     /// needs a moment to connect. That does not mean that the agent is silent, so we wait for it.
-    pub async fn health(&self, within: Duration) -> Result<Health, QgaError> {
+    pub async fn ping(&self, timeout: Duration) -> Result<AgentPing, QgaError> {
         let start = Instant::now();
-        let connects = start + CONNECTS_WITHIN.min(within);
+        let connect_deadline = start + CONNECT_TIMEOUT.min(timeout);
         let mut state = self.channel.clone();
         for _ in 0..CONNECT_TRIES {
-            let left = within.saturating_sub(start.elapsed());
+            let left = timeout.saturating_sub(start.elapsed());
             match self.execute(&qapi::qga::guest_ping {}, left).await {
                 Err(error @ QgaError::NotConnected { .. }) => {
                     let connected = state.wait_for(|state| state.connected);
-                    let in_time = tokio::time::timeout_at(connects.into(), connected).await;
+                    let in_time = tokio::time::timeout_at(connect_deadline.into(), connected).await;
                     if !matches!(in_time, Ok(Ok(_))) {
                         return Err(error);
                     }
                 }
-                answered => return answered.map(|_| Health { took: start.elapsed() }),
+                answered => {
+                    return answered.map(|_| AgentPing {
+                        round_trip: start.elapsed(),
+                    });
+                }
             }
         }
         Err(QgaError::NotConnected { vm: self.vm() })
@@ -205,9 +214,9 @@ impl Agent {
 
     /// Ends the owner task and its channel, and waits for both.
     pub async fn close(self) {
-        let Self { _alive, owner, .. } = self;
+        let Self { _alive, task, .. } = self;
         drop(_alive);
         // The task ends at once. If it panicked, the runtime has reported it.
-        let _ = owner.await;
+        let _ = task.await;
     }
 }

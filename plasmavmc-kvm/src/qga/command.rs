@@ -5,9 +5,9 @@ use std::time::Duration;
 use qapi::qga;
 use serde_json::{Value, json};
 
-use super::agent::Agent;
+use super::agent::QgaClient;
 use super::error::QgaError;
-use super::owner::Expect;
+use super::task::ExpectedReply;
 
 /// How a guest shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,11 +19,11 @@ pub enum ShutdownMode {
 
 /// The result of a shutdown command. Only QEMU's events show whether the guest has shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShutdownAnswer {
+pub enum ShutdownReply {
     /// The agent continued without a refusal.
     Accepted,
     /// The agent did not respond, which happens when the shutdown ends it first.
-    Silent,
+    NoResponse,
 }
 
 /// Whether the guest's file systems accept writes.
@@ -33,30 +33,30 @@ pub enum FreezeState {
     Frozen,
 }
 
-impl Agent {
+impl QgaClient {
     /// Returns the agent's version and commands.
-    pub async fn info(&self, within: Duration) -> Result<qga::GuestAgentInfo, QgaError> {
-        self.execute(&qga::guest_info {}, within).await
+    pub async fn info(&self, timeout: Duration) -> Result<qga::GuestAgentInfo, QgaError> {
+        self.execute(&qga::guest_info {}, timeout).await
     }
 
-    pub async fn network_interfaces(&self, within: Duration) -> Result<Vec<qga::GuestNetworkInterface>, QgaError> {
-        self.execute(&qga::guest_network_get_interfaces {}, within).await
+    pub async fn network_interfaces(&self, timeout: Duration) -> Result<Vec<qga::GuestNetworkInterface>, QgaError> {
+        self.execute(&qga::guest_network_get_interfaces {}, timeout).await
     }
 
     /// Stops all writes to the guest's file systems, and returns the number of frozen file systems. Thaw them soon: a
     /// frozen guest cannot do useful work.
-    pub async fn freeze(&self, within: Duration) -> Result<u64, QgaError> {
-        let count = self.execute(&qga::guest_fsfreeze_freeze {}, within).await?;
+    pub async fn freeze(&self, timeout: Duration) -> Result<u64, QgaError> {
+        let count = self.execute(&qga::guest_fsfreeze_freeze {}, timeout).await?;
         Ok(u64::try_from(count).unwrap_or(0))
     }
 
-    pub async fn thaw(&self, within: Duration) -> Result<u64, QgaError> {
-        let count = self.execute(&qga::guest_fsfreeze_thaw {}, within).await?;
+    pub async fn thaw(&self, timeout: Duration) -> Result<u64, QgaError> {
+        let count = self.execute(&qga::guest_fsfreeze_thaw {}, timeout).await?;
         Ok(u64::try_from(count).unwrap_or(0))
     }
 
-    pub async fn freeze_state(&self, within: Duration) -> Result<FreezeState, QgaError> {
-        let status = self.execute(&qga::guest_fsfreeze_status {}, within).await?;
+    pub async fn freeze_state(&self, timeout: Duration) -> Result<FreezeState, QgaError> {
+        let status = self.execute(&qga::guest_fsfreeze_status {}, timeout).await?;
         Ok(match status {
             qga::GuestFsfreezeStatus::thawed => FreezeState::Thawed,
             qga::GuestFsfreezeStatus::frozen => FreezeState::Frozen,
@@ -64,19 +64,19 @@ impl Agent {
     }
 
     /// Sets the guest's clock: to a time since 1970, or to its hardware clock if `time` is `None`.
-    pub async fn set_time(&self, time: Option<Duration>, within: Duration) -> Result<(), QgaError> {
+    pub async fn set_time(&self, time: Option<Duration>, timeout: Duration) -> Result<(), QgaError> {
         let nanoseconds = time.map(|time| i64::try_from(time.as_nanos())).transpose();
         let time = nanoseconds.map_err(|error| QgaError::BadArguments {
             command: "guest-set-time".to_owned(),
             problem: error.to_string(),
         })?;
-        self.execute(&qga::guest_set_time { time }, within).await?;
+        self.execute(&qga::guest_set_time { time }, timeout).await?;
         Ok(())
     }
 
     /// Asks the guest to shut down. The agent responds only if it refuses; a sync after the command shows whether it
     /// did, unless the shutdown is faster.
-    pub async fn shutdown(&self, mode: ShutdownMode, within: Duration) -> Result<ShutdownAnswer, QgaError> {
+    pub async fn shutdown(&self, mode: ShutdownMode, timeout: Duration) -> Result<ShutdownReply, QgaError> {
         let mode = match mode {
             ShutdownMode::PowerDown => "powerdown",
             ShutdownMode::Halt => "halt",
@@ -84,11 +84,16 @@ impl Agent {
         };
         let arguments = json!({ "mode": mode });
         let answer = self
-            .ask("guest-shutdown", arguments, Expect::NothingUnlessRefused, within)
+            .request(
+                "guest-shutdown",
+                arguments,
+                ExpectedReply::NothingUnlessRefused,
+                timeout,
+            )
             .await;
         match answer {
-            Ok(Value::Null) => Ok(ShutdownAnswer::Accepted),
-            Ok(_) | Err(QgaError::NoAnswer { .. } | QgaError::Interrupted { .. }) => Ok(ShutdownAnswer::Silent),
+            Ok(Value::Null) => Ok(ShutdownReply::Accepted),
+            Ok(_) | Err(QgaError::TimedOut { .. } | QgaError::Interrupted { .. }) => Ok(ShutdownReply::NoResponse),
             Err(error) => Err(error),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::qmp::Refusal;
+use crate::qmp::ErrorReply;
 
 /// Why a command has no result.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -17,7 +17,7 @@ pub enum QgaError {
          running in the guest",
         after.as_secs_f32()
     )]
-    NotAnswering { vm: String, after: Duration },
+    Unresponsive { vm: String, after: Duration },
     /// Certainly not executed.
     #[error("the guest agent of {vm} is busy with {with}; {command} could not be sent within {} s", after.as_secs_f32())]
     Busy {
@@ -29,7 +29,7 @@ pub enum QgaError {
     /// It may have been executed.
     #[error("the guest agent of {vm} did not finish {command} within {} s; the command might still \
          complete", after.as_secs_f32())]
-    NoAnswer {
+    TimedOut {
         vm: String,
         command: String,
         after: Duration,
@@ -45,18 +45,18 @@ pub enum QgaError {
     Refused {
         vm: String,
         command: String,
-        refusal: Refusal,
+        refusal: ErrorReply,
     },
     /// Certainly not executed.
     #[error("the guest agent of {vm} does not support {command}, or the command is disabled: {refusal}")]
     Unsupported {
         vm: String,
         command: String,
-        refusal: Refusal,
+        refusal: ErrorReply,
     },
     /// Executed, but the response cannot be parsed.
     #[error("the guest agent of {vm} sent an invalid response to {command}")]
-    Unexpected {
+    InvalidResponse {
         vm: String,
         command: String,
         #[source]
@@ -64,7 +64,7 @@ pub enum QgaError {
     },
     /// Executed, but the response was discarded.
     #[error("the guest agent of {vm} sent an oversized response to {command}")]
-    AnswerTooLong { vm: String, command: String },
+    ResponseTooLong { vm: String, command: String },
     /// The program was started, and has not ended as far as we know.
     #[error("the program {path:?} in {vm} timed out after {} s; it might still be running as process \
          {pid}", after.as_secs_f32())]
@@ -79,7 +79,7 @@ pub enum QgaError {
         "the program {path:?} in {vm} was started as process {pid}, but its result is unknown: \
          {source}"
     )]
-    Untold {
+    ResultUnknown {
         vm: String,
         path: String,
         pid: i64,
@@ -96,36 +96,39 @@ pub enum QgaError {
 
 impl QgaError {
     /// Whether a retry may help: the agent refused nothing, it only has not responded yet.
-    pub(super) fn is_momentary(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         matches!(
             self,
             Self::NotConnected { .. }
-                | Self::NotAnswering { .. }
+                | Self::Unresponsive { .. }
                 | Self::Busy { .. }
-                | Self::NoAnswer { .. }
+                | Self::TimedOut { .. }
                 | Self::Interrupted { .. }
         )
     }
 
     /// Whether the agent has answered, though not with what was asked for.
-    pub(super) fn is_answer(&self) -> bool {
+    pub(super) fn agent_responded(&self) -> bool {
         matches!(
             self,
-            Self::Refused { .. } | Self::Unsupported { .. } | Self::Unexpected { .. } | Self::AnswerTooLong { .. }
+            Self::Refused { .. }
+                | Self::Unsupported { .. }
+                | Self::InvalidResponse { .. }
+                | Self::ResponseTooLong { .. }
         )
     }
 
     /// Whether the agent may have executed the command, or may still execute it.
-    pub fn may_be_done(&self) -> bool {
+    pub fn may_have_executed(&self) -> bool {
         match self {
-            Self::NoAnswer { .. }
+            Self::TimedOut { .. }
             | Self::Interrupted { .. }
-            | Self::Unexpected { .. }
-            | Self::AnswerTooLong { .. }
+            | Self::InvalidResponse { .. }
+            | Self::ResponseTooLong { .. }
             | Self::StillRunning { .. }
-            | Self::Untold { .. } => true,
+            | Self::ResultUnknown { .. } => true,
             Self::NotConnected { .. }
-            | Self::NotAnswering { .. }
+            | Self::Unresponsive { .. }
             | Self::Busy { .. }
             | Self::Refused { .. }
             | Self::Unsupported { .. }

@@ -10,14 +10,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::agent::Agent;
-use super::answer::Limit;
+use super::agent::QgaClient;
 use super::error::QgaError;
-use super::owner::Expect;
+use super::response::ResponseLimit;
+use super::task::ExpectedReply;
 
 /// A program to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exec {
+pub struct GuestExec {
     pub path: String,
     pub args: Vec<String>,
     /// `NAME=value`; the agent's own environment if empty.
@@ -29,7 +29,7 @@ pub struct Exec {
 
 /// How a program ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExecEnd {
+pub enum ExecExit {
     Exited(i64),
     /// By a signal, or on Windows by an exception.
     Signalled(i64),
@@ -39,7 +39,7 @@ pub enum ExecEnd {
 
 /// An output of a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Captured {
+pub struct CapturedOutput {
     pub bytes: Vec<u8>,
     /// The output was longer.
     pub truncated: bool,
@@ -47,20 +47,20 @@ pub struct Captured {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecOutcome {
-    pub end: ExecEnd,
-    pub stdout: Captured,
-    pub stderr: Captured,
+    pub end: ExecExit,
+    pub stdout: CapturedOutput,
+    pub stderr: CapturedOutput,
 }
 
 #[derive(Deserialize)]
-struct Started {
+struct ExecReply {
     pid: i64,
 }
 
 /// The agent's response. The outputs remain encoded until they are decoded up to the caller's limit.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Status {
+struct ExecStatusReply {
     exited: bool,
     exitcode: Option<i64>,
     signal: Option<i64>,
@@ -75,12 +75,12 @@ struct Status {
 }
 
 /// The interval between two polls: short at first, since most programs end quickly.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// For one answer, with all output. An agent that was restarted owes none, and nobody else gets a turn while this waits.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Exec {
+impl GuestExec {
     pub fn new(path: impl Into<String>) -> Self {
         Self {
             path: path.into(),
@@ -98,11 +98,11 @@ impl Exec {
     }
 }
 
-impl Agent {
+impl QgaClient {
     /// Runs a program and waits for its end. The deadline ends only the wait, not the program, because the agent cannot
     /// end a program.
-    pub async fn exec(&self, exec: &Exec, within: Duration) -> Result<ExecOutcome, QgaError> {
-        let deadline = Instant::now() + within;
+    pub async fn exec(&self, exec: &GuestExec, timeout: Duration) -> Result<ExecOutcome, QgaError> {
+        let deadline = Instant::now() + timeout;
         let mut arguments = json!({ "path": exec.path, "arg": exec.args, "capture-output": true });
         if !exec.env.is_empty() {
             arguments["env"] = json!(exec.env);
@@ -111,10 +111,10 @@ impl Agent {
             arguments["input-data"] = json!(STANDARD.encode(&exec.input));
         }
         let started = self
-            .execute_raw("guest-exec", arguments, within.min(ANSWER_WITHIN))
+            .execute_raw("guest-exec", arguments, timeout.min(RESPONSE_TIMEOUT))
             .await?;
-        let Started { pid } = self.understood("guest-exec", Started::deserialize(started))?;
-        let mut pause = FIRST_PAUSE;
+        let ExecReply { pid } = self.check_parsed("guest-exec", ExecReply::deserialize(started))?;
+        let mut pause = MIN_POLL_INTERVAL;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -122,17 +122,17 @@ impl Agent {
                     vm: self.vm(),
                     path: exec.path.clone(),
                     pid,
-                    after: within,
+                    after: timeout,
                 });
             }
-            let answer_within = left.min(ANSWER_WITHIN);
-            match self.exec_outcome(pid, exec.output_limit_bytes, answer_within).await {
+            let response_timeout = left.min(RESPONSE_TIMEOUT);
+            match self.exec_outcome(pid, exec.output_limit_bytes, response_timeout).await {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Ok(None) => {}
                 // The program keeps running while its agent cannot be reached for a moment.
-                Err(error) if error.is_momentary() => {}
+                Err(error) if error.is_transient() => {}
                 Err(source) => {
-                    return Err(QgaError::Untold {
+                    return Err(QgaError::ResultUnknown {
                         vm: self.vm(),
                         path: exec.path.clone(),
                         pid,
@@ -142,7 +142,7 @@ impl Agent {
             }
             // The agent cannot notify us.
             tokio::time::sleep(pause.min(left)).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_POLL_INTERVAL);
         }
     }
 
@@ -151,21 +151,21 @@ impl Agent {
         &self,
         pid: i64,
         output_limit_bytes: usize,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Option<ExecOutcome>, QgaError> {
         const COMMAND: &str = "guest-exec-status";
-        let expect = Expect::Answer(Limit::for_output(output_limit_bytes));
-        let status = self.ask(COMMAND, json!({ "pid": pid }), expect, within).await?;
-        let status = self.understood(COMMAND, Status::deserialize(status))?;
+        let expect = ExpectedReply::Response(ResponseLimit::for_output(output_limit_bytes));
+        let status = self.request(COMMAND, json!({ "pid": pid }), expect, timeout).await?;
+        let status = self.check_parsed(COMMAND, ExecStatusReply::deserialize(status))?;
         if !status.exited {
             return Ok(None);
         }
         let end = match (status.exitcode, status.signal) {
-            (_, Some(signal)) => ExecEnd::Signalled(signal),
-            (Some(code), None) => ExecEnd::Exited(code),
-            (None, None) => ExecEnd::Unknown,
+            (_, Some(signal)) => ExecExit::Signalled(signal),
+            (Some(code), None) => ExecExit::Exited(code),
+            (None, None) => ExecExit::Unknown,
         };
-        let captured = |text: &str, truncated| self.captured(COMMAND, text, truncated, output_limit_bytes);
+        let captured = |text: &str, truncated| self.decode_output(COMMAND, text, truncated, output_limit_bytes);
         Ok(Some(ExecOutcome {
             end,
             stdout: captured(&status.out_data, status.out_truncated)?,
@@ -173,23 +173,29 @@ impl Agent {
         }))
     }
 
-    fn captured(&self, command: &str, text: &str, truncated: bool, limit_bytes: usize) -> Result<Captured, QgaError> {
-        let mut bytes = self.decoded(command, text)?;
+    fn decode_output(
+        &self,
+        command: &str,
+        text: &str,
+        truncated: bool,
+        limit_bytes: usize,
+    ) -> Result<CapturedOutput, QgaError> {
+        let mut bytes = self.decode_base64(command, text)?;
         let is_longer = bytes.len() > limit_bytes;
         bytes.truncate(limit_bytes);
-        Ok(Captured {
+        Ok(CapturedOutput {
             bytes,
             truncated: truncated || is_longer,
         })
     }
 
-    pub(super) fn decoded(&self, command: &str, text: &str) -> Result<Vec<u8>, QgaError> {
+    pub(super) fn decode_base64(&self, command: &str, text: &str) -> Result<Vec<u8>, QgaError> {
         let decoded = STANDARD.decode(text);
-        self.understood(command, decoded.map_err(serde::de::Error::custom))
+        self.check_parsed(command, decoded.map_err(serde::de::Error::custom))
     }
 
-    pub(super) fn understood<T>(&self, command: &str, read: Result<T, serde_json::Error>) -> Result<T, QgaError> {
-        read.map_err(|error| QgaError::Unexpected {
+    pub(super) fn check_parsed<T>(&self, command: &str, read: Result<T, serde_json::Error>) -> Result<T, QgaError> {
+        read.map_err(|error| QgaError::InvalidResponse {
             vm: self.vm(),
             command: command.to_owned(),
             source: error.into(),

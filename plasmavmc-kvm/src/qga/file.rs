@@ -10,13 +10,13 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::agent::Agent;
+use super::agent::QgaClient;
 use super::error::QgaError;
 
 /// The amount of data per command: small, so that other commands can run in between.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The timeout for closing a handle when no caller waits for it.
-const CLOSE_WITHIN: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The content that was read from a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,35 +28,35 @@ pub struct FileContent {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Piece {
+struct FileReadReply {
     #[serde(default)]
     buf_b64: String,
     eof: bool,
 }
 
 #[derive(Deserialize)]
-struct Written {
+struct FileWriteReply {
     count: usize,
 }
 
 /// An open file in the guest.
 #[derive(Debug)]
 pub struct OpenFile<'a> {
-    agent: &'a Agent,
+    agent: &'a QgaClient,
     handle: i64,
     is_open: bool,
     deadline: Instant,
 }
 
-impl Agent {
+impl QgaClient {
     /// Reads a file up to a limit.
-    pub async fn read_file(&self, path: &str, limit_bytes: usize, within: Duration) -> Result<FileContent, QgaError> {
-        let mut file = OpenFile::open(self, path, "r", within).await?;
+    pub async fn read_file(&self, path: &str, limit_bytes: usize, timeout: Duration) -> Result<FileContent, QgaError> {
+        let mut file = OpenFile::open(self, path, "r", timeout).await?;
         let mut bytes = Vec::new();
         let truncated = loop {
             // One byte more than requested shows whether there is more.
-            let wanted = (limit_bytes + 1 - bytes.len()).min(PIECE_BYTES);
-            let (read, is_end) = file.piece(wanted).await?;
+            let count = (limit_bytes + 1 - bytes.len()).min(CHUNK_BYTES);
+            let (read, is_end) = file.read_chunk(count).await?;
             bytes.extend(read);
             if bytes.len() > limit_bytes {
                 bytes.truncate(limit_bytes);
@@ -72,23 +72,23 @@ impl Agent {
 
     /// Replaces the content of a file. Only success means that the file is complete, as far as the guest's file system
     /// guarantees it; after a failure it may contain a part of the data.
-    pub async fn write_file(&self, path: &str, bytes: &[u8], within: Duration) -> Result<(), QgaError> {
-        let mut file = OpenFile::open(self, path, "w", within).await?;
+    pub async fn write_file(&self, path: &str, bytes: &[u8], timeout: Duration) -> Result<(), QgaError> {
+        let mut file = OpenFile::open(self, path, "w", timeout).await?;
         file.append(bytes).await?;
-        file.finish(within).await
+        file.finish(timeout).await
     }
 }
 
 impl<'a> OpenFile<'a> {
     /// `mode` as for `fopen`.
-    pub async fn open(agent: &'a Agent, path: &str, mode: &str, within: Duration) -> Result<Self, QgaError> {
+    pub async fn open(agent: &'a QgaClient, path: &str, mode: &str, timeout: Duration) -> Result<Self, QgaError> {
         const COMMAND: &str = "guest-file-open";
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         let opened = agent
-            .execute_raw(COMMAND, json!({ "path": path, "mode": mode }), within)
+            .execute_raw(COMMAND, json!({ "path": path, "mode": mode }), timeout)
             .await?;
         Ok(Self {
-            handle: agent.understood(COMMAND, i64::deserialize(opened))?,
+            handle: agent.check_parsed(COMMAND, i64::deserialize(opened))?,
             agent,
             is_open: true,
             deadline,
@@ -96,43 +96,43 @@ impl<'a> OpenFile<'a> {
     }
 
     /// The next part of the file; empty at its end.
-    pub async fn read(&mut self, within: Duration) -> Result<Vec<u8>, QgaError> {
-        self.deadline = Instant::now() + within;
-        Ok(self.piece(PIECE_BYTES).await?.0)
+    pub async fn read(&mut self, timeout: Duration) -> Result<Vec<u8>, QgaError> {
+        self.deadline = Instant::now() + timeout;
+        Ok(self.read_chunk(CHUNK_BYTES).await?.0)
     }
 
-    pub async fn write(&mut self, bytes: &[u8], within: Duration) -> Result<(), QgaError> {
-        self.deadline = Instant::now() + within;
+    pub async fn write(&mut self, bytes: &[u8], timeout: Duration) -> Result<(), QgaError> {
+        self.deadline = Instant::now() + timeout;
         self.append(bytes).await
     }
 
     /// Closes a file that was written. Only success means that the file is complete.
-    pub async fn finish(mut self, within: Duration) -> Result<(), QgaError> {
-        self.deadline = Instant::now() + within;
+    pub async fn finish(mut self, timeout: Duration) -> Result<(), QgaError> {
+        self.deadline = Instant::now() + timeout;
         self.command("guest-file-flush", json!({})).await?;
         self.close().await
     }
 
     /// The next bytes, and whether the file ends there.
-    async fn piece(&mut self, wanted: usize) -> Result<(Vec<u8>, bool), QgaError> {
+    async fn read_chunk(&mut self, count: usize) -> Result<(Vec<u8>, bool), QgaError> {
         const COMMAND: &str = "guest-file-read";
-        let piece = self.command(COMMAND, json!({ "count": wanted })).await?;
-        let piece = self.agent.understood(COMMAND, Piece::deserialize(piece))?;
-        let read = self.agent.decoded(COMMAND, &piece.buf_b64)?;
-        let is_end = piece.eof || read.is_empty();
+        let chunk = self.command(COMMAND, json!({ "count": count })).await?;
+        let chunk = self.agent.check_parsed(COMMAND, FileReadReply::deserialize(chunk))?;
+        let read = self.agent.decode_base64(COMMAND, &chunk.buf_b64)?;
+        let is_end = chunk.eof || read.is_empty();
         Ok((read, is_end))
     }
 
     async fn append(&mut self, mut bytes: &[u8]) -> Result<(), QgaError> {
         const COMMAND: &str = "guest-file-write";
         while !bytes.is_empty() {
-            let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
-            let arguments = json!({ "buf-b64": STANDARD.encode(piece) });
+            let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+            let arguments = json!({ "buf-b64": STANDARD.encode(chunk) });
             let written = self.command(COMMAND, arguments).await?;
-            let written = self.agent.understood(COMMAND, Written::deserialize(written))?;
-            if written.count == 0 || written.count > piece.len() {
-                let problem = format!("{} of {} bytes written", written.count, piece.len());
-                return self.agent.understood(COMMAND, Err(serde::de::Error::custom(problem)));
+            let written = self.agent.check_parsed(COMMAND, FileWriteReply::deserialize(written))?;
+            if written.count == 0 || written.count > chunk.len() {
+                let problem = format!("{} of {} bytes written", written.count, chunk.len());
+                return self.agent.check_parsed(COMMAND, Err(serde::de::Error::custom(problem)));
             }
             bytes = &bytes[written.count..];
         }
@@ -157,7 +157,7 @@ impl Drop for OpenFile<'_> {
         if self.is_open {
             let arguments = json!({ "handle": self.handle });
             self.agent
-                .ask_without_waiting("guest-file-close", arguments, CLOSE_WITHIN);
+                .request_detached("guest-file-close", arguments, CLOSE_TIMEOUT);
         }
     }
 }

@@ -20,17 +20,17 @@
 //! Must never: assume that an open port means a running agent, send a command without a sync, send two at a time.
 
 mod agent;
-mod answer;
 mod command;
-mod conversation;
 mod error;
 mod exec;
 mod file;
-mod owner;
+mod parser;
+mod response;
+mod task;
 
-pub use agent::{Agent, AgentOptions, Health};
-pub use command::{FreezeState, ShutdownAnswer, ShutdownMode};
+pub use agent::{AgentOptions, AgentPing, QgaClient};
+pub use command::{FreezeState, ShutdownMode, ShutdownReply};
 pub use error::QgaError;
-pub use exec::{Captured, Exec, ExecEnd, ExecOutcome};
+pub use exec::{CapturedOutput, ExecExit, ExecOutcome, GuestExec};
 pub use file::{FileContent, OpenFile};
-pub use owner::Activity;
+pub use task::AgentActivity;

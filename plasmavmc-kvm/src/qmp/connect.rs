@@ -16,18 +16,18 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, watch};
 
 use super::error::QmpError;
-use super::event::Events;
+use super::event::QmpEvents;
 use super::handle::Qmp;
-use super::message::{Greeting, Message};
+use super::message::{Greeting, QmpMessage};
 use super::refusal::excerpt;
-use super::task::Task;
-use crate::channel::{Lines, SocketError, socket};
+use super::task::QmpTask;
+use crate::channel::{LineBuffer, SocketError, socket};
 
 /// Commands that may wait for the task.
-const QUEUE: usize = 32;
+const QUEUE_CAPACITY: usize = 32;
 /// How many events a subscriber may be behind before it loses some, which it is informed of. The space is allocated
 /// from the start, and a host has hundreds of connections.
-const EVENTS_KEPT: usize = 128;
+const EVENT_CAPACITY: usize = 128;
 const MAX_GREETING_BYTES: usize = 64 * 1024;
 
 /// Why connecting failed.
@@ -61,23 +61,23 @@ pub enum ConnectError {
 
 /// A new connection. `events` begins with the first event that arrived on it.
 #[derive(Debug)]
-pub struct Connection {
+pub struct QmpConnection {
     pub qmp: Qmp,
-    pub events: Events,
+    pub events: QmpEvents,
 }
 
-/// Connects to the monitor at `path`, reads the greeting, and ends the negotiation. `within` covers all of this.
-pub async fn connect(path: &Path, within: Duration) -> Result<Connection, ConnectError> {
-    negotiate(path, json!({}), within).await
+/// Connects to the monitor at `path`, reads the greeting, and ends the negotiation. `timeout` covers all of this.
+pub async fn connect(path: &Path, timeout: Duration) -> Result<QmpConnection, ConnectError> {
+    negotiate(path, json!({}), timeout).await
 }
 
 /// The same, for a connection that can also send urgent commands.
-pub async fn connect_for_urgent(path: &Path, within: Duration) -> Result<Connection, ConnectError> {
-    negotiate(path, json!({ "enable": ["oob"] }), within).await
+pub async fn connect_oob(path: &Path, timeout: Duration) -> Result<QmpConnection, ConnectError> {
+    negotiate(path, json!({ "enable": ["oob"] }), timeout).await
 }
 
-async fn negotiate(path: &Path, capabilities: Value, within: Duration) -> Result<Connection, ConnectError> {
-    let deadline = Instant::now() + within;
+async fn negotiate(path: &Path, capabilities: Value, timeout: Duration) -> Result<QmpConnection, ConnectError> {
+    let deadline = Instant::now() + timeout;
     let stream = socket::connect(path)?;
     let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     let greeting = match tokio::time::timeout_at(deadline.into(), read_greeting(path, &stream)).await {
@@ -85,25 +85,25 @@ async fn negotiate(path: &Path, capabilities: Value, within: Duration) -> Result
         Err(_) => {
             return Err(ConnectError::NoGreeting {
                 path: path.to_owned(),
-                after: within,
+                after: timeout,
             });
         }
     };
-    let (orders, taken) = mpsc::channel(QUEUE);
-    let (events, subscribed) = broadcast::channel(EVENTS_KEPT);
-    let (ended, see_end) = watch::channel(None);
+    let (requests, receiver) = mpsc::channel(QUEUE_CAPACITY);
+    let (events, subscribed) = broadcast::channel(EVENT_CAPACITY);
+    let (closed, see_end) = watch::channel(None);
     let qmp = Qmp {
-        orders,
+        requests,
         events: events.downgrade(),
-        ended: see_end,
+        closed: see_end,
         greeting: Arc::new(greeting),
         peer_pid,
     };
-    let task = Task {
+    let task = QmpTask {
         stream,
-        orders: taken,
+        requests: receiver,
         events,
-        ended,
+        closed,
     };
     tokio::spawn(task.run());
     let left = deadline.saturating_duration_since(Instant::now());
@@ -113,16 +113,16 @@ async fn negotiate(path: &Path, capabilities: Value, within: Duration) -> Result
         path: path.to_owned(),
         source,
     })?;
-    Ok(Connection {
+    Ok(QmpConnection {
         qmp,
-        events: Events::new(Some(subscribed)),
+        events: QmpEvents::new(Some(subscribed)),
     })
 }
 
 /// Reads the first line. QEMU sends nothing after it until we have sent a command.
 async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<Greeting, ConnectError> {
     let path = || path.to_owned();
-    let mut lines = Lines::new(MAX_GREETING_BYTES);
+    let mut lines = LineBuffer::new(MAX_GREETING_BYTES);
     let mut buffer = [0; 4096];
     loop {
         let read = match stream.readable().await {
@@ -148,8 +148,8 @@ async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<Greeting, Con
                 });
             }
         };
-        return match Message::from_line(line) {
-            Message::Greeting(greeting) => Ok(greeting),
+        return match QmpMessage::from_line(line) {
+            QmpMessage::Greeting(greeting) => Ok(greeting),
             _ => Err(ConnectError::NotQmp {
                 path: path(),
                 line: excerpt(line),

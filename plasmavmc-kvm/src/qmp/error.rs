@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::refusal::Refusal;
+use super::refusal::ErrorReply;
 use crate::channel::LineTooLong;
 
 /// Why a connection ended.
@@ -27,13 +27,13 @@ pub enum CloseReason {
 pub enum QmpError {
     /// Certainly not executed.
     #[error("QEMU refused {command}: {refusal}")]
-    Refused { command: String, refusal: Refusal },
+    Refused { command: String, refusal: ErrorReply },
     /// Certainly not executed: QEMU was still busy with earlier commands, or did not read.
     #[error("{command} was not sent within {} s: QEMU is busy or hung", after.as_secs_f32())]
     NotSent { command: String, after: Duration },
     /// It may have been executed.
     #[error("QEMU did not respond to {command} within {} s; the command might still complete", after.as_secs_f32())]
-    NoAnswer { command: String, after: Duration },
+    TimedOut { command: String, after: Duration },
     /// It may have been executed.
     #[error(
         "the connection closed before QEMU responded to {command}, which might have been \
@@ -57,9 +57,9 @@ pub enum QmpError {
 
 impl QmpError {
     /// Whether QEMU may have executed the command, or may still execute it.
-    pub fn may_be_done(&self) -> bool {
+    pub fn may_have_executed(&self) -> bool {
         match self {
-            Self::NoAnswer { .. } | Self::Interrupted { .. } => true,
+            Self::TimedOut { .. } | Self::Interrupted { .. } => true,
             Self::Refused { .. }
             | Self::NotSent { .. }
             | Self::Closed { .. }
@@ -69,7 +69,7 @@ impl QmpError {
     }
 
     /// QEMU's refusal, if it refused the command.
-    pub fn refusal(&self) -> Option<&Refusal> {
+    pub fn refusal(&self) -> Option<&ErrorReply> {
         match self {
             Self::Refused { refusal, .. } => Some(refusal),
             _ => None,

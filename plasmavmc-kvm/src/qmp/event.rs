@@ -12,7 +12,7 @@ pub struct EventTime {
 
 /// An event. Kept in its raw form, because a QEMU newer than this code has other events and values.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Event {
+pub struct QmpEvent {
     pub name: String,
     /// An object; null if the event has no data.
     pub data: Value,
@@ -31,13 +31,13 @@ pub enum EventsError {
 
 /// A stream of events, from the moment of the subscription.
 #[derive(Debug)]
-pub struct Events {
+pub struct QmpEvents {
     /// `None` if the connection had already ended.
-    receiver: Option<broadcast::Receiver<Event>>,
+    receiver: Option<broadcast::Receiver<QmpEvent>>,
 }
 
-impl Events {
-    pub(super) fn new(receiver: Option<broadcast::Receiver<Event>>) -> Self {
+impl QmpEvents {
+    pub(super) fn new(receiver: Option<broadcast::Receiver<QmpEvent>>) -> Self {
         Self { receiver }
     }
 
@@ -50,7 +50,7 @@ impl Events {
     }
 
     /// The next event. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Event, EventsError> {
+    pub async fn next(&mut self) -> Result<QmpEvent, EventsError> {
         let Some(receiver) = &mut self.receiver else {
             return Err(EventsError::Closed);
         };

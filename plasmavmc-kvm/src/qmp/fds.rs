@@ -10,8 +10,8 @@ use super::handle::Qmp;
 
 impl Qmp {
     /// Passes a descriptor to QEMU under a name, for the options that take one (`fd=NAME` of a tap, migration).
-    pub async fn getfd(&self, name: &str, fd: OwnedFd, within: Duration) -> Result<(), QmpError> {
-        self.send("getfd", json!({ "fdname": name }), Some(fd), false, within)
+    pub async fn getfd(&self, name: &str, fd: OwnedFd, timeout: Duration) -> Result<(), QmpError> {
+        self.send("getfd", json!({ "fdname": name }), Some(fd), false, timeout)
             .await?;
         Ok(())
     }

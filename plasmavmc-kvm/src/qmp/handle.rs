@@ -9,17 +9,17 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::MAX_COMMAND_BYTES;
 use super::error::{CloseReason, QmpError};
-use super::event::{Event, Events};
+use super::event::{QmpEvent, QmpEvents};
 use super::message::Greeting;
-use super::task::{Ask, Order};
+use super::task::{QmpCommand, QmpRequest};
 
 /// A connection to QEMU's monitor. Clones share the connection; it ends when the last one is dropped.
 #[derive(Debug, Clone)]
 pub struct Qmp {
-    pub(super) orders: mpsc::Sender<Order>,
+    pub(super) requests: mpsc::Sender<QmpRequest>,
     /// Weak, so that subscribers see the end of the connection.
-    pub(super) events: broadcast::WeakSender<Event>,
-    pub(super) ended: watch::Receiver<Option<Arc<CloseReason>>>,
+    pub(super) events: broadcast::WeakSender<QmpEvent>,
+    pub(super) closed: watch::Receiver<Option<Arc<CloseReason>>>,
     pub(super) greeting: Arc<Greeting>,
     pub(super) peer_pid: Option<i32>,
 }
@@ -37,22 +37,22 @@ impl Qmp {
 
     /// Executes a command. `arguments` is an object, or null for none. Dropping the future withdraws the command if it
     /// has not been sent yet.
-    pub async fn execute_raw(&self, command: &str, arguments: Value, within: Duration) -> Result<Value, QmpError> {
-        self.send(command, arguments, None, false, within).await
+    pub async fn execute_raw(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
+        self.send(command, arguments, None, false, timeout).await
     }
 
     /// Executes one of the few commands that do not wait for others, on a connection of
-    /// [`connect_for_urgent`](super::connect_for_urgent).
-    pub async fn execute_urgent(&self, command: &str, arguments: Value, within: Duration) -> Result<Value, QmpError> {
-        self.send(command, arguments, None, true, within).await
+    /// [`connect_oob`](super::connect_oob).
+    pub async fn execute_oob(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
+        self.send(command, arguments, None, true, timeout).await
     }
 
     /// Executes commands in this order, without waiting for the answer to one before it sends the next: QEMU executes
     /// all, even if one fails. Returns the first failure.
-    pub async fn execute_all(&self, commands: Vec<(&str, Value)>, within: Duration) -> Result<(), QmpError> {
+    pub async fn execute_all(&self, commands: Vec<(&str, Value)>, timeout: Duration) -> Result<(), QmpError> {
         let mut answers = Vec::new();
         for (command, arguments) in commands {
-            answers.push((command, self.submit(command, arguments, None, false, within).await?));
+            answers.push((command, self.submit(command, arguments, None, false, timeout).await?));
         }
         let mut result = Ok(());
         for (command, answer) in answers {
@@ -67,10 +67,10 @@ impl Qmp {
         command: &str,
         arguments: Value,
         fd: Option<OwnedFd>,
-        is_urgent: bool,
-        within: Duration,
+        is_oob: bool,
+        timeout: Duration,
     ) -> Result<Value, QmpError> {
-        let answer = self.submit(command, arguments, fd, is_urgent, within).await?;
+        let answer = self.submit(command, arguments, fd, is_oob, timeout).await?;
         answer.await.unwrap_or_else(|_| Err(self.closed_error(command)))
     }
 
@@ -79,26 +79,26 @@ impl Qmp {
         command: &str,
         arguments: Value,
         fd: Option<OwnedFd>,
-        is_urgent: bool,
-        within: Duration,
+        is_oob: bool,
+        timeout: Duration,
     ) -> Result<oneshot::Receiver<Result<Value, QmpError>>, QmpError> {
         check(command, &arguments)?;
-        let within = whole_milliseconds(within);
-        let deadline = Instant::now() + within;
-        let (answer, answered) = oneshot::channel();
-        let order = Order::Execute(Ask {
+        let timeout = whole_milliseconds(timeout);
+        let deadline = Instant::now() + timeout;
+        let (reply_to, answered) = oneshot::channel();
+        let request = QmpRequest::Execute(QmpCommand {
             name: command.to_owned(),
             arguments,
             fd,
-            is_urgent,
-            within,
+            is_oob,
+            timeout,
             deadline,
-            answer,
+            reply_to,
         });
-        match tokio::time::timeout_at(deadline.into(), self.orders.send(order)).await {
+        match tokio::time::timeout_at(deadline.into(), self.requests.send(request)).await {
             Err(_) => Err(QmpError::NotSent {
                 command: command.to_owned(),
-                after: within,
+                after: timeout,
             }),
             Ok(Err(_)) => Err(self.closed_error(command)),
             // The task enforces the deadline, because only the task knows whether anything was sent.
@@ -107,7 +107,7 @@ impl Qmp {
     }
 
     fn closed_error(&self, command: &str) -> QmpError {
-        let reason = self.ended.borrow().clone();
+        let reason = self.closed.borrow().clone();
         QmpError::Closed {
             command: command.to_owned(),
             reason: reason.unwrap_or_else(|| Arc::new(CloseReason::Released)),
@@ -115,13 +115,13 @@ impl Qmp {
     }
 
     /// Subscribes to the events from now on.
-    pub fn events(&self) -> Events {
-        Events::new(self.events.upgrade().map(|events| events.subscribe()))
+    pub fn events(&self) -> QmpEvents {
+        QmpEvents::new(self.events.upgrade().map(|events| events.subscribe()))
     }
 
     /// Waits for the connection to end.
-    pub async fn ended(&self) -> Arc<CloseReason> {
-        let mut ended = self.ended.clone();
+    pub async fn closed(&self) -> Arc<CloseReason> {
+        let mut ended = self.closed.clone();
         match ended.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_else(|| Arc::new(CloseReason::Released)),
             Err(_) => Arc::new(CloseReason::Released),
@@ -131,8 +131,8 @@ impl Qmp {
     /// Ends the connection for all clones, and waits until the socket is closed. QEMU keeps running.
     pub async fn close(self) {
         // An error means that the connection has already ended.
-        if self.orders.send(Order::Close).await.is_ok() {
-            self.ended().await;
+        if self.requests.send(QmpRequest::Close).await.is_ok() {
+            self.closed().await;
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Parses a line of QMP, as far as possible.
 //!
-//! Must never fail: a line that cannot be parsed becomes a [`Message::Stray`], and parsing continues with the next one.
+//! Must never fail: a line that cannot be parsed becomes a [`QmpMessage::Stray`], and parsing continues with the next one.
 
 use serde_json::Value;
 
-use super::event::{Event, EventTime};
-use super::refusal::{Refusal, excerpt};
+use super::event::{EventTime, QmpEvent};
+use super::refusal::{ErrorReply, excerpt};
 
 /// What QEMU reports about itself when a client connects.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,18 +17,18 @@ pub struct Greeting {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Message {
+pub(super) enum QmpMessage {
     Greeting(Greeting),
     Reply {
         id: u64,
-        result: Result<Value, Refusal>,
+        result: Result<Value, ErrorReply>,
     },
-    Event(Event),
+    Event(QmpEvent),
     /// An unusable line, and an excerpt of it.
     Stray(String),
 }
 
-impl Message {
+impl QmpMessage {
     pub fn from_line(line: &[u8]) -> Self {
         let stray = || Self::Stray(excerpt(line));
         let Ok(Value::Object(mut fields)) = serde_json::from_slice(line) else {
@@ -46,7 +46,7 @@ impl Message {
                 })
             });
             let data = fields.remove("data").unwrap_or_default();
-            return Self::Event(Event { name, data, at });
+            return Self::Event(QmpEvent { name, data, at });
         }
         // A reply without one of our ids belongs to no command: QEMU sends such replies to input that it could not
         // parse.
@@ -54,7 +54,7 @@ impl Message {
             return stray();
         };
         let result = match (fields.remove("error"), fields.remove("return")) {
-            (Some(error), _) => Err(Refusal::from_error(&error)),
+            (Some(error), _) => Err(ErrorReply::from_error(&error)),
             (None, Some(value)) => Ok(value),
             (None, None) => return stray(),
         };
@@ -87,8 +87,8 @@ mod tests {
     use super::super::refusal::ErrorClass;
     use super::*;
 
-    fn read(text: &str) -> Message {
-        Message::from_line(text.as_bytes())
+    fn read(text: &str) -> QmpMessage {
+        QmpMessage::from_line(text.as_bytes())
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
                 r#"{{"QMP":{{"version":{{"qemu":{{"micro":22,"minor":2,"major":7}},"package":"Debian"}}{capabilities}}}}}"#
             ))
         };
-        let expected = Message::Greeting(Greeting {
+        let expected = QmpMessage::Greeting(Greeting {
             version: (7, 2, 22),
             package: "Debian".to_owned(),
         });
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn a_refusal_is_one_whatever_its_class_is() {
         let class_of = |text: &str| match read(text) {
-            Message::Reply {
+            QmpMessage::Reply {
                 id: 3,
                 result: Err(refusal),
             } => refusal.class,
@@ -148,14 +148,17 @@ mod tests {
             r#"{"event":7}"#,
             &long,
         ] {
-            assert!(matches!(read(text), Message::Stray(_)), "{text}");
+            assert!(matches!(read(text), QmpMessage::Stray(_)), "{text}");
         }
-        assert!(matches!(Message::from_line(b"\xff\xfe{\"id\":1}"), Message::Stray(_)));
+        assert!(matches!(
+            QmpMessage::from_line(b"\xff\xfe{\"id\":1}"),
+            QmpMessage::Stray(_)
+        ));
     }
 
     #[test]
     fn an_event_survives_without_data_and_without_a_time() {
-        let Message::Event(event) = read(r#"{"event":"NEWER","timestamp":{"seconds":"soon"}}"#) else {
+        let QmpMessage::Event(event) = read(r#"{"event":"NEWER","timestamp":{"seconds":"soon"}}"#) else {
             panic!("no event")
         };
         assert_eq!(
@@ -171,7 +174,7 @@ mod tests {
             match read(&format!(
                 r#"{{"event":"SHUTDOWN","data":{{"guest":true,"reason":"{reason}"}},{at}}}"#
             )) {
-                Message::Event(event) => event,
+                QmpMessage::Event(event) => event,
                 other => panic!("{other:?}"),
             }
         };

@@ -38,13 +38,13 @@ mod schema;
 mod session;
 mod task;
 
-pub use connect::{ConnectError, Connection, connect, connect_for_urgent};
+pub use connect::{ConnectError, QmpConnection, connect, connect_oob};
 pub use error::{CloseReason, QmpError};
-pub use event::{Event, EventTime, Events, EventsError};
+pub use event::{EventTime, EventsError, QmpEvent, QmpEvents};
 pub use handle::Qmp;
 pub(crate) use handle::whole_milliseconds;
 pub use message::Greeting;
-pub use refusal::{ErrorClass, Refusal};
+pub use refusal::{ErrorClass, ErrorReply};
 pub use schema::Schema;
 
 /// Many times the size of `query-qmp-schema` and the biggest queries; a longer line is not QMP.

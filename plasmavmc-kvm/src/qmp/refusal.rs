@@ -31,13 +31,13 @@ impl ErrorClass {
 
 /// The peer parsed a command but did not execute it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ErrorReply {
     pub class: ErrorClass,
     /// The peer's own error message.
     pub text: String,
 }
 
-impl Refusal {
+impl ErrorReply {
     /// Parses the `error` member of a reply, whatever it contains: it is a refusal even if the reason cannot be parsed.
     pub(crate) fn from_error(error: &Value) -> Self {
         let class = error.get("class").and_then(Value::as_str).unwrap_or_default();
@@ -53,7 +53,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ErrorReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
@@ -61,8 +61,8 @@ impl fmt::Display for Refusal {
 
 /// The beginning of a line that is too long or too unusual for an error message.
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
-    const SHOWN_BYTES: usize = 120;
-    let shown = &bytes[..bytes.len().min(SHOWN_BYTES)];
+    const MAX_EXCERPT_BYTES: usize = 120;
+    let shown = &bytes[..bytes.len().min(MAX_EXCERPT_BYTES)];
     let dots = if shown.len() < bytes.len() { "..." } else { "" };
     format!("\"{}{dots}\"", shown.escape_ascii())
 }
@@ -74,6 +74,6 @@ mod tests {
     #[test]
     fn a_refusal_has_no_escape_sequences() {
         let error = serde_json::json!({"desc": "a\u{1b}]0;b\u{7}\u{9b}c"});
-        assert_eq!(Refusal::from_error(&error).text, "a ]0;b  c");
+        assert_eq!(ErrorReply::from_error(&error).text, "a ]0;b  c");
     }
 }

@@ -20,7 +20,7 @@ pub struct Schema {
     /// Maps each command's name to the type of its arguments.
     commands: BTreeMap<String, Option<String>>,
     events: BTreeSet<String>,
-    objects: BTreeMap<String, Object>,
+    objects: BTreeMap<String, SchemaObject>,
     /// Maps each enumeration to its values.
     enums: BTreeMap<String, BTreeSet<String>>,
     /// Maps each array type to the type of its elements.
@@ -28,7 +28,7 @@ pub struct Schema {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Object {
+struct SchemaObject {
     members: BTreeMap<String, String>,
     variants: Vec<String>,
 }
@@ -36,34 +36,34 @@ struct Object {
 /// An entry as QEMU sends it. Fields that newer QEMUs add are ignored.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Entry {
+struct SchemaEntry {
     name: String,
     meta_type: String,
     arg_type: Option<String>,
     element_type: Option<String>,
     #[serde(default)]
-    members: Vec<Member>,
+    members: Vec<SchemaMember>,
     #[serde(default)]
-    variants: Vec<Variant>,
+    variants: Vec<SchemaVariant>,
     #[serde(default)]
     values: Vec<String>,
 }
 
 #[derive(Deserialize)]
-struct Member {
+struct SchemaMember {
     /// Absent in members of alternates.
     name: Option<String>,
     r#type: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Variant {
+struct SchemaVariant {
     r#type: String,
 }
 
 impl Schema {
-    pub async fn query(qmp: &Qmp, within: Duration) -> Result<Self, QmpError> {
-        let entries = qmp.execute_raw("query-qmp-schema", Value::Null, within).await?;
+    pub async fn query(qmp: &Qmp, timeout: Duration) -> Result<Self, QmpError> {
+        let entries = qmp.execute_raw("query-qmp-schema", Value::Null, timeout).await?;
         Ok(Self::from_entries(entries))
     }
 
@@ -74,14 +74,14 @@ impl Schema {
             return schema;
         };
         for entry in entries {
-            if let Ok(entry) = Entry::deserialize(entry) {
+            if let Ok(entry) = SchemaEntry::deserialize(entry) {
                 schema.add(entry);
             }
         }
         schema
     }
 
-    fn add(&mut self, entry: Entry) {
+    fn add(&mut self, entry: SchemaEntry) {
         let name = entry.name;
         match entry.meta_type.as_str() {
             "command" => {
@@ -97,7 +97,7 @@ impl Schema {
                     .filter_map(|member| member.name.zip(member.r#type));
                 let members = named.collect();
                 let variants = entry.variants.into_iter().map(|variant| variant.r#type).collect();
-                self.objects.insert(name, Object { members, variants });
+                self.objects.insert(name, SchemaObject { members, variants });
             }
             "enum" => {
                 // QEMU 6.2 replaced `values` by `members`, and still sends both for compatibility.

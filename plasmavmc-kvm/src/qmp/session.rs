@@ -15,10 +15,10 @@ use std::time::Instant;
 use serde_json::Value;
 
 use super::MAX_LINE_BYTES;
-use super::event::Event;
-use super::message::Message;
-use super::refusal::Refusal;
-use crate::channel::{LineTooLong, Lines};
+use super::event::QmpEvent;
+use super::message::QmpMessage;
+use super::refusal::ErrorReply;
+use crate::channel::{LineBuffer, LineTooLong};
 
 /// Enough that QEMU never waits for the next command.
 const WINDOW: usize = 7;
@@ -26,13 +26,13 @@ const WINDOW: usize = 7;
 const MAX_WAITING: usize = 128;
 
 /// A command to send.
-pub(super) struct Request<T> {
+pub(super) struct SessionRequest<T> {
     pub name: String,
     /// An object, or null for none.
     pub arguments: Value,
     pub fd: Option<OwnedFd>,
     /// QEMU executes it at once, even while it is busy with others.
-    pub is_urgent: bool,
+    pub is_oob: bool,
     pub deadline: Instant,
     /// Returned with the outcome.
     pub token: T,
@@ -40,20 +40,20 @@ pub(super) struct Request<T> {
 
 /// The outcome of a command.
 #[derive(Debug, PartialEq)]
-pub(super) enum Outcome {
-    Answered(Result<Value, Refusal>),
+pub(super) enum QmpOutcome {
+    Answered(Result<Value, ErrorReply>),
     /// Nothing of it was sent.
     NotSent,
-    NoAnswer,
+    TimedOut,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Output<T> {
+pub(super) enum SessionOutput<T> {
     Done {
         token: T,
-        outcome: Outcome,
+        outcome: QmpOutcome,
     },
-    Event(Event),
+    Event(QmpEvent),
     /// A reply to a command whose outcome has already been reported.
     Late {
         id: u64,
@@ -61,87 +61,87 @@ pub(super) enum Output<T> {
     Stray(String),
 }
 
-struct Waiting<T> {
+struct QueuedCommand<T> {
     id: u64,
     frame: Vec<u8>,
     fd: Option<OwnedFd>,
-    is_urgent: bool,
+    is_oob: bool,
     deadline: Instant,
     token: T,
 }
 
-struct OnWire<T> {
+struct InFlightCommand<T> {
     carries_fd: bool,
     /// `None` once the deadline has passed.
-    asker: Option<(Instant, T)>,
+    caller: Option<(Instant, T)>,
 }
 
 /// The command that is being written.
-struct Outgoing {
+struct OutgoingFrame {
     id: u64,
     frame: Vec<u8>,
     written: usize,
     fd: Option<OwnedFd>,
 }
 
-pub(super) struct Session<T> {
-    lines: Lines,
+pub(super) struct QmpSession<T> {
+    lines: LineBuffer,
     next_id: u64,
-    waiting: VecDeque<Waiting<T>>,
-    outgoing: Option<Outgoing>,
-    on_wire: BTreeMap<u64, OnWire<T>>,
+    waiting: VecDeque<QueuedCommand<T>>,
+    outgoing: Option<OutgoingFrame>,
+    in_flight: BTreeMap<u64, InFlightCommand<T>>,
 }
 
-impl<T> Session<T> {
+impl<T> QmpSession<T> {
     pub fn new() -> Self {
         Self {
-            lines: Lines::new(MAX_LINE_BYTES),
+            lines: LineBuffer::new(MAX_LINE_BYTES),
             next_id: 1,
             waiting: VecDeque::new(),
             outgoing: None,
-            on_wire: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         }
     }
 
     /// Whether another command may be submitted.
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         self.waiting.len() < MAX_WAITING
     }
 
-    pub fn submit(&mut self, request: Request<T>) {
+    pub fn submit(&mut self, request: SessionRequest<T>) {
         let id = self.next_id;
         self.next_id += 1;
-        let waiting = Waiting {
+        let waiting = QueuedCommand {
             id,
-            frame: frame(&request.name, request.arguments, id, request.is_urgent),
+            frame: frame(&request.name, request.arguments, id, request.is_oob),
             fd: request.fd,
-            is_urgent: request.is_urgent,
+            is_oob: request.is_oob,
             deadline: request.deadline,
             token: request.token,
         };
-        match request.is_urgent {
+        match request.is_oob {
             true => self.waiting.push_front(waiting),
             false => self.waiting.push_back(waiting),
         }
     }
 
     /// Removes waiting commands whose callers have stopped waiting.
-    pub fn withdraw(&mut self, unwanted: impl Fn(&T) -> bool) {
-        self.waiting.retain(|waiting| !unwanted(&waiting.token));
+    pub fn withdraw(&mut self, is_abandoned: impl Fn(&T) -> bool) {
+        self.waiting.retain(|waiting| !is_abandoned(&waiting.token));
     }
 
     /// The bytes to write now, with the descriptor that has to be sent with the first byte.
     pub fn transmit(&mut self) -> Option<(&[u8], Option<BorrowedFd<'_>>)> {
         if self.outgoing.is_none() {
             let next = self.take_next()?;
-            self.on_wire.insert(
+            self.in_flight.insert(
                 next.id,
-                OnWire {
+                InFlightCommand {
                     carries_fd: next.fd.is_some(),
-                    asker: Some((next.deadline, next.token)),
+                    caller: Some((next.deadline, next.token)),
                 },
             );
-            self.outgoing = Some(Outgoing {
+            self.outgoing = Some(OutgoingFrame {
                 id: next.id,
                 frame: next.frame,
                 written: 0,
@@ -155,12 +155,12 @@ impl<T> Session<T> {
         ))
     }
 
-    fn take_next(&mut self) -> Option<Waiting<T>> {
-        let is_urgent = self.waiting.front().is_some_and(|next| next.is_urgent);
-        if self.on_wire.len() >= WINDOW && !is_urgent {
+    fn take_next(&mut self) -> Option<QueuedCommand<T>> {
+        let is_oob = self.waiting.front().is_some_and(|next| next.is_oob);
+        if self.in_flight.len() >= WINDOW && !is_oob {
             return None;
         }
-        let fd_in_flight = self.on_wire.values().any(|command| command.carries_fd);
+        let fd_in_flight = self.in_flight.values().any(|command| command.carries_fd);
         // The others are never reordered: QEMU executes them in the order in which they were submitted.
         self.waiting.pop_front_if(|next| next.fd.is_none() || !fd_in_flight)
     }
@@ -177,84 +177,84 @@ impl<T> Session<T> {
     }
 
     /// Parses received bytes. After an error the connection cannot be used any more.
-    pub fn receive(&mut self, bytes: &[u8], outputs: &mut Vec<Output<T>>) -> Result<(), LineTooLong> {
+    pub fn receive(&mut self, bytes: &[u8], outputs: &mut Vec<SessionOutput<T>>) -> Result<(), LineTooLong> {
         self.lines.push(bytes);
         loop {
             let message = match self.lines.next_line()? {
                 None => return Ok(()),
                 Some([]) => continue,
-                Some(line) => Message::from_line(line),
+                Some(line) => QmpMessage::from_line(line),
             };
             match message {
-                Message::Event(event) => outputs.push(Output::Event(event)),
-                Message::Stray(text) => outputs.push(Output::Stray(text)),
-                Message::Greeting(_) => outputs.push(Output::Stray("a second greeting".to_owned())),
-                Message::Reply { id, result } => outputs.push(self.answer(id, result)),
+                QmpMessage::Event(event) => outputs.push(SessionOutput::Event(event)),
+                QmpMessage::Stray(text) => outputs.push(SessionOutput::Stray(text)),
+                QmpMessage::Greeting(_) => outputs.push(SessionOutput::Stray("a second greeting".to_owned())),
+                QmpMessage::Reply { id, result } => outputs.push(self.handle_reply(id, result)),
             }
         }
     }
 
-    fn answer(&mut self, id: u64, result: Result<Value, Refusal>) -> Output<T> {
+    fn handle_reply(&mut self, id: u64, result: Result<Value, ErrorReply>) -> SessionOutput<T> {
         // QEMU cannot have answered a command that is not fully written yet; the real reply will come later.
         let being_written = self.outgoing.as_ref().is_some_and(|outgoing| outgoing.id == id);
         if being_written {
-            return Output::Stray(format!("a reply to {id}, which has not been sent yet"));
+            return SessionOutput::Stray(format!("a reply to {id}, which has not been sent yet"));
         }
-        match self.on_wire.remove(&id).map(|command| command.asker) {
-            Some(Some((_, token))) => Output::Done {
+        match self.in_flight.remove(&id).map(|command| command.caller) {
+            Some(Some((_, token))) => SessionOutput::Done {
                 token,
-                outcome: Outcome::Answered(result),
+                outcome: QmpOutcome::Answered(result),
             },
-            Some(None) => Output::Late { id },
+            Some(None) => SessionOutput::Late { id },
             // A second reply to the same command, or a reply to an id that was never sent.
-            None => Output::Stray(format!("an unexpected reply to {id}")),
+            None => SessionOutput::Stray(format!("an unexpected reply to {id}")),
         }
     }
 
     /// The next time at which `expire` has something to do.
     pub fn next_deadline(&self) -> Option<Instant> {
         let waiting = self.waiting.iter().map(|waiting| waiting.deadline);
-        let sent = self.on_wire.values().filter_map(|command| command.asker.as_ref());
+        let sent = self.in_flight.values().filter_map(|command| command.caller.as_ref());
         waiting.chain(sent.map(|(deadline, _)| *deadline)).min()
     }
 
     /// Reports all commands whose deadline has passed.
-    pub fn expire(&mut self, now: Instant, outputs: &mut Vec<Output<T>>) {
+    pub fn expire(&mut self, now: Instant, outputs: &mut Vec<SessionOutput<T>>) {
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         let (late, in_time): (VecDeque<_>, VecDeque<_>) = waiting.partition(|waiting| waiting.deadline <= now);
         self.waiting = in_time;
-        outputs.extend(late.into_iter().map(|waiting| Output::Done {
+        outputs.extend(late.into_iter().map(|waiting| SessionOutput::Done {
             token: waiting.token,
-            outcome: Outcome::NotSent,
+            outcome: QmpOutcome::NotSent,
         }));
         if let Some(outgoing) = &self.outgoing
             && outgoing.written == 0
-            && let Some(command) = self.on_wire.get(&outgoing.id)
-            && command.asker.as_ref().is_some_and(|(deadline, _)| *deadline <= now)
+            && let Some(command) = self.in_flight.get(&outgoing.id)
+            && command.caller.as_ref().is_some_and(|(deadline, _)| *deadline <= now)
         {
-            let asker = self.on_wire.remove(&outgoing.id).and_then(|command| command.asker);
+            let caller = self.in_flight.remove(&outgoing.id).and_then(|command| command.caller);
             self.outgoing = None;
-            outputs.extend(asker.map(|(_, token)| Output::Done {
+            outputs.extend(caller.map(|(_, token)| SessionOutput::Done {
                 token,
-                outcome: Outcome::NotSent,
+                outcome: QmpOutcome::NotSent,
             }));
         }
-        for command in self.on_wire.values_mut() {
-            if let Some((_, token)) = command.asker.take_if(|(deadline, _)| *deadline <= now) {
-                let outcome = Outcome::NoAnswer;
-                outputs.push(Output::Done { token, outcome });
+        for command in self.in_flight.values_mut() {
+            if let Some((_, token)) = command.caller.take_if(|(deadline, _)| *deadline <= now) {
+                let outcome = QmpOutcome::TimedOut;
+                outputs.push(SessionOutput::Done { token, outcome });
             }
         }
     }
 
     /// All commands that still wait, and whether any part of them was sent.
-    pub fn end(self) -> impl Iterator<Item = (T, bool)> {
+    pub fn into_pending(self) -> impl Iterator<Item = (T, bool)> {
         let unsent = self
             .outgoing
             .filter(|outgoing| outgoing.written == 0)
             .map(|outgoing| outgoing.id);
-        let sent = self.on_wire.into_iter().filter_map(move |(id, command)| {
-            let (_, token) = command.asker?;
+        let sent = self.in_flight.into_iter().filter_map(move |(id, command)| {
+            let (_, token) = command.caller?;
             Some((token, unsent != Some(id)))
         });
         let waiting = self.waiting.into_iter();
@@ -263,9 +263,9 @@ impl<T> Session<T> {
 }
 
 /// Serialises a command.
-fn frame(name: &str, arguments: Value, id: u64, is_urgent: bool) -> Vec<u8> {
+fn frame(name: &str, arguments: Value, id: u64, is_oob: bool) -> Vec<u8> {
     let mut command = serde_json::Map::new();
-    let key = if is_urgent { "exec-oob" } else { "execute" };
+    let key = if is_oob { "exec-oob" } else { "execute" };
     command.insert(key.to_owned(), name.into());
     if !arguments.is_null() {
         command.insert("arguments".to_owned(), arguments);

@@ -16,101 +16,101 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::error::{CloseReason, QmpError};
-use super::event::Event;
-use super::session::{Outcome, Output, Request, Session};
-use crate::channel::passed;
+use super::event::QmpEvent;
+use super::session::{QmpOutcome, QmpSession, SessionOutput, SessionRequest};
+use crate::channel::wait_for_deadline;
 
 const READ_BYTES: usize = 64 * 1024;
 /// The maximum number of consecutive reads before the task checks deadlines and new commands again.
-const READS_PER_TURN: usize = 16;
+const MAX_CONSECUTIVE_READS: usize = 16;
 
 /// Orders from the handles to the task.
-pub(super) enum Order {
-    Execute(Ask),
+pub(super) enum QmpRequest {
+    Execute(QmpCommand),
     Close,
 }
 
 /// A command, and the caller that waits for it.
-pub(super) struct Ask {
+pub(super) struct QmpCommand {
     pub name: String,
     pub arguments: Value,
     pub fd: Option<OwnedFd>,
-    pub is_urgent: bool,
-    pub within: Duration,
+    pub is_oob: bool,
+    pub timeout: Duration,
     pub deadline: Instant,
-    pub answer: oneshot::Sender<Result<Value, QmpError>>,
+    pub reply_to: oneshot::Sender<Result<Value, QmpError>>,
 }
 
-struct Asker {
+struct QmpCaller {
     name: String,
-    within: Duration,
-    answer: oneshot::Sender<Result<Value, QmpError>>,
+    timeout: Duration,
+    reply_to: oneshot::Sender<Result<Value, QmpError>>,
 }
 
-impl Asker {
-    fn tell(self, outcome: Outcome) {
+impl QmpCaller {
+    fn reply(self, outcome: QmpOutcome) {
         let Self {
             name: command,
-            within: after,
-            answer,
+            timeout: after,
+            reply_to,
         } = self;
         let result = match outcome {
-            Outcome::Answered(result) => result.map_err(|refusal| QmpError::Refused { command, refusal }),
-            Outcome::NotSent => Err(QmpError::NotSent { command, after }),
-            Outcome::NoAnswer => Err(QmpError::NoAnswer { command, after }),
+            QmpOutcome::Answered(result) => result.map_err(|refusal| QmpError::Refused { command, refusal }),
+            QmpOutcome::NotSent => Err(QmpError::NotSent { command, after }),
+            QmpOutcome::TimedOut => Err(QmpError::TimedOut { command, after }),
         };
         // The caller may have stopped waiting.
-        let _ = answer.send(result);
+        let _ = reply_to.send(result);
     }
 }
 
-pub(super) struct Task {
+pub(super) struct QmpTask {
     pub stream: UnixStream,
-    pub orders: mpsc::Receiver<Order>,
-    pub events: broadcast::Sender<Event>,
+    pub requests: mpsc::Receiver<QmpRequest>,
+    pub events: broadcast::Sender<QmpEvent>,
     /// Publishes why the connection has ended.
-    pub ended: watch::Sender<Option<Arc<CloseReason>>>,
+    pub closed: watch::Sender<Option<Arc<CloseReason>>>,
 }
 
-impl Task {
+impl QmpTask {
     pub async fn run(mut self) {
-        let mut session = Session::new();
-        let reason = Arc::new(self.converse(&mut session).await);
+        let mut session = QmpSession::new();
+        let reason = Arc::new(self.serve(&mut session).await);
         tracing::debug!(%reason, "QEMU monitor connection closed");
         // From here on no command is accepted, and the commands in the queue get an error.
-        self.orders.close();
+        self.requests.close();
         drop(self.stream);
-        self.ended.send_replace(Some(Arc::clone(&reason)));
-        for (asker, sent) in session.end() {
-            let (command, reason) = (asker.name, Arc::clone(&reason));
+        self.closed.send_replace(Some(Arc::clone(&reason)));
+        for (caller, sent) in session.into_pending() {
+            let (command, reason) = (caller.name, Arc::clone(&reason));
             let error = if sent {
                 QmpError::Interrupted { command, reason }
             } else {
                 QmpError::Closed { command, reason }
             };
-            let _ = asker.answer.send(Err(error));
+            let _ = caller.reply_to.send(Err(error));
         }
-        while let Some(order) = self.orders.recv().await {
-            if let Order::Execute(Ask { name, answer, .. }) = order {
+        while let Some(request) = self.requests.recv().await {
+            if let QmpRequest::Execute(QmpCommand { name, reply_to, .. }) = request {
                 let reason = Arc::clone(&reason);
-                let _ = answer.send(Err(QmpError::Closed { command: name, reason }));
+                let _ = reply_to.send(Err(QmpError::Closed { command: name, reason }));
             }
         }
     }
 
-    async fn converse(&mut self, session: &mut Session<Asker>) -> CloseReason {
+    async fn serve(&mut self, session: &mut QmpSession<QmpCaller>) -> CloseReason {
         let mut outputs = Vec::new();
         loop {
-            session.withdraw(|asker| asker.answer.is_closed());
+            session.withdraw(|caller| caller.reply_to.is_closed());
             let interest = match session.transmit() {
                 Some(_) => Interest::READABLE | Interest::WRITABLE,
                 None => Interest::READABLE,
             };
             let deadline = session.next_deadline();
             tokio::select! {
-                order = self.orders.recv() => match order {
-                    Some(Order::Execute(ask)) => submit(session, ask),
-                    Some(Order::Close) | None => return CloseReason::Released,
+                request = self.requests.recv() => match request {
+                    Some(QmpRequest::Execute(command)) => submit(session, command),
+                    Some(QmpRequest::Close) | None => return CloseReason::Released,
                 },
                 ready = self.stream.ready(interest) => {
                     if let Err(reason) = ready.map_err(CloseReason::Io).and_then(|ready| {
@@ -126,17 +126,21 @@ impl Task {
                         return reason;
                     }
                 },
-                () = passed(deadline) => {}
+                () = wait_for_deadline(deadline) => {}
             }
             session.expire(Instant::now(), &mut outputs);
             self.deliver(&mut outputs);
         }
     }
 
-    fn read(&self, session: &mut Session<Asker>, outputs: &mut Vec<Output<Asker>>) -> Result<(), CloseReason> {
+    fn read(
+        &self,
+        session: &mut QmpSession<QmpCaller>,
+        outputs: &mut Vec<SessionOutput<QmpCaller>>,
+    ) -> Result<(), CloseReason> {
         // Allocated for each call, because hundreds of idle connections would otherwise keep one buffer each.
         let mut buffer = vec![0; READ_BYTES];
-        for _ in 0..READS_PER_TURN {
+        for _ in 0..MAX_CONSECUTIVE_READS {
             match self.stream.try_read(&mut buffer) {
                 Ok(0) => return Err(CloseReason::Eof),
                 Ok(count) => session
@@ -151,7 +155,7 @@ impl Task {
         Ok(())
     }
 
-    fn write(&self, session: &mut Session<Asker>) -> Result<(), CloseReason> {
+    fn write(&self, session: &mut QmpSession<QmpCaller>) -> Result<(), CloseReason> {
         while let Some((bytes, fd)) = session.transmit() {
             let sent = self
                 .stream
@@ -168,38 +172,38 @@ impl Task {
         Ok(())
     }
 
-    fn deliver(&self, outputs: &mut Vec<Output<Asker>>) {
+    fn deliver(&self, outputs: &mut Vec<SessionOutput<QmpCaller>>) {
         for output in outputs.drain(..) {
             match output {
-                Output::Done { token, outcome } => token.tell(outcome),
-                Output::Event(event) => {
+                SessionOutput::Done { token, outcome } => token.reply(outcome),
+                SessionOutput::Event(event) => {
                     // There may be no subscribers at the moment.
                     let _ = self.events.send(event);
                 }
-                Output::Late { id } => tracing::debug!(id, "QEMU responded after the timeout"),
-                Output::Stray(text) => tracing::warn!(text, "unexpected message from QEMU"),
+                SessionOutput::Late { id } => tracing::debug!(id, "QEMU responded after the timeout"),
+                SessionOutput::Stray(text) => tracing::warn!(text, "unexpected message from QEMU"),
             }
         }
     }
 }
 
-fn submit(session: &mut Session<Asker>, ask: Ask) {
-    let token = Asker {
-        name: ask.name.clone(),
-        within: ask.within,
-        answer: ask.answer,
+fn submit(session: &mut QmpSession<QmpCaller>, command: QmpCommand) {
+    let token = QmpCaller {
+        name: command.name.clone(),
+        timeout: command.timeout,
+        reply_to: command.reply_to,
     };
-    if !session.has_room() {
+    if !session.has_space() {
         // The queue is full because QEMU does not accept commands: this command is not sent.
-        return token.tell(Outcome::NotSent);
+        return token.reply(QmpOutcome::NotSent);
     }
-    session.submit(Request {
+    session.submit(SessionRequest {
         token,
-        name: ask.name,
-        arguments: ask.arguments,
-        fd: ask.fd,
-        is_urgent: ask.is_urgent,
-        deadline: ask.deadline,
+        name: command.name,
+        arguments: command.arguments,
+        fd: command.fd,
+        is_oob: command.is_oob,
+        deadline: command.deadline,
     });
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use plasmavmc_types::Disk;
 use serde_json::{Value, json};
 
-use super::graph::Graph;
-use super::replica::{ReplicaName, failing, hold_node, is_replica, set_node, set_options, stand_in};
-use super::{COMMAND, Copies, CopiesError, DISK_COMMAND, key, unless_refused};
+use super::graph::BlockGraph;
+use super::replica::{ReplicaName, failing_node, hold_node, is_replica, placeholder_node, quorum_node, quorum_options};
+use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal, key};
 use crate::argv::{disk_node, top_options};
 use crate::file;
 use crate::qmp::QmpError;
@@ -18,44 +18,44 @@ const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
 /// If it has not answered so long after a cut, it waits for another disk. The guest waits this long for each disk.
 const YANK_WAKE_UP_TIMEOUT: Duration = Duration::from_millis(20);
 
-impl Copies {
+impl Replication {
     /// Pauses the guest, copies what is left, and lets the replica take part in every write, beside those that stay.
     ///
-    /// The pause is short if [`Copies::catch_up`] has left little. The replica counts only after [`Copies::go_on`] and
-    /// [`Copies::flush`] have succeeded. If this fails, [`Copies::leave`] takes out what has joined.
-    pub async fn join(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<(), CopiesError> {
-        self.require_sets().await?;
-        self.withdraw_content().await?;
+    /// The pause is short if [`Replication::catch_up`] has left little. The replica counts only after [`Replication::resume`] and
+    /// [`Replication::flush`] have succeeded. If this fails, [`Replication::leave`] takes out what has joined.
+    pub async fn join(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.check_quorum_driver().await?;
+        self.stop_export().await?;
         let plans = self.plan(&[staying, std::slice::from_ref(joining)].concat()).await?;
         self.halt().await?;
-        self.pass(joining, None).await?;
-        self.carry_out(plans).await?;
+        self.sync_pass(joining, None).await?;
+        self.execute_plans(plans).await?;
         // A user or a thaw may have resumed the guest after the last pass.
-        match self.missing(joining).await? {
+        match self.remaining_bytes(joining).await? {
             0 => Ok(()),
-            _ => Err(CopiesError::Overtaken),
+            _ => Err(ReplicationError::ConcurrentWrite),
         }
     }
 
     /// Pauses the guest, and takes all other replicas out, whether they answer or not. It must be recorded before that
     /// they do not count any more: writes that have failed are repeated without them. If this fails, call it again.
-    pub async fn leave(&self, staying: &[ReplicaName]) -> Result<(), CopiesError> {
-        self.cut_others(staying).await?;
-        self.withdraw_content().await?;
+    pub async fn leave(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.disconnect_others(staying).await?;
+        self.stop_export().await?;
         let plans = self.plan(staying).await?;
         self.halt().await?;
-        self.carry_out(plans).await
+        self.execute_plans(plans).await
     }
 
     /// Pauses a guest that executes. The mark tells the next server that no user has asked for this.
-    async fn halt(&self) -> Result<(), CopiesError> {
-        let mark = || key::create(&self.directory.join(file::HALTED));
+    async fn halt(&self) -> Result<(), ReplicationError> {
+        let mark = || key::replace_file(&self.directory.join(file::HALTED));
         let mut events = self.qmp.events();
         let is_running = self.status().await? == "running";
         if is_running {
             mark()?;
         }
-        self.ask("stop", json!({})).await?;
+        self.execute("stop", json!({})).await?;
         // A start or a thaw may have resumed the guest between the two commands.
         if !is_running && events.has_received("STOP") {
             mark()?;
@@ -63,18 +63,18 @@ impl Copies {
         Ok(())
     }
 
-    /// Whether the guest was paused for a change, and waits for [`Copies::go_on`].
+    /// Whether the guest was paused for a change, and waits for [`Replication::resume`].
     pub fn is_halted(&self) -> bool {
         self.directory.join(file::HALTED).symlink_metadata().is_ok()
     }
 
     /// Lets a guest go on that a change or a failed write has paused, if its writes reach exactly these replicas.
-    pub async fn go_on(&self, members: &[ReplicaName]) -> Result<(), CopiesError> {
-        self.require_members(members).await?;
+    pub async fn resume(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.check_members(members).await?;
         let is_halted = self.is_halted();
         if is_halted || self.status().await? == "io-error" {
             // The guest may have powered off just before the pause.
-            unless_refused(self.qmp.execute_raw("cont", json!({}), COMMAND).await)?;
+            ignore_refusal(self.qmp.execute_raw("cont", json!({}), COMMAND_TIMEOUT).await)?;
         }
         if is_halted {
             std::fs::remove_file(self.directory.join(file::HALTED))?;
@@ -83,14 +83,14 @@ impl Copies {
     }
 
     /// Fails unless the guest's writes reach all disks and exactly these replicas.
-    pub(super) async fn require_members(&self, replicas: &[ReplicaName]) -> Result<(), CopiesError> {
+    pub(super) async fn check_members(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
         let graph = self.graph().await?;
-        match self.disks.iter().find(|disk| !graph.is_whole(disk, replicas)) {
+        match self.disks.iter().find(|disk| !graph.has_exact_members(disk, replicas)) {
             None => Ok(()),
-            Some(disk) => Err(CopiesError::NotAsWanted {
+            Some(disk) => Err(ReplicationError::MemberMismatch {
                 disk: disk.name.clone(),
                 found: graph.members(disk).join(", "),
-                wanted: replicas
+                expected: replicas
                     .iter()
                     .map(|name| name.node(disk))
                     .collect::<Vec<_>>()
@@ -99,7 +99,7 @@ impl Copies {
         }
     }
 
-    fn nodes_of(&self, replicas: &[ReplicaName]) -> Vec<String> {
+    fn replica_nodes(&self, replicas: &[ReplicaName]) -> Vec<String> {
         let nodes = replicas
             .iter()
             .flat_map(|name| self.disks.iter().map(|disk| name.node(disk)));
@@ -107,18 +107,18 @@ impl Copies {
     }
 
     /// Cuts the connections to replicas. What waits for them fails at once, even if QEMU itself waits.
-    pub(super) async fn cut(&self, replicas: &[ReplicaName]) -> Result<(), CopiesError> {
-        self.cut_nodes(&self.nodes_of(replicas)).await
+    pub(super) async fn disconnect(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.yank_nodes(&self.replica_nodes(replicas)).await
     }
 
     /// The same for all but these, also for those that the caller does not know.
-    async fn cut_others(&self, staying: &[ReplicaName]) -> Result<(), CopiesError> {
-        let staying = self.nodes_of(staying);
-        let connections = self.qmp.execute_urgent("query-yank", json!({}), COMMAND).await?;
+    async fn disconnect_others(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+        let staying = self.replica_nodes(staying);
+        let connections = self.qmp.execute_oob("query-yank", json!({}), COMMAND_TIMEOUT).await?;
         let connections = connections.as_array().into_iter().flatten();
         let nodes = connections.filter_map(|connection| connection["node-name"].as_str());
         let others = nodes.map(str::to_owned).filter(|node| !staying.contains(node));
-        self.cut_nodes(&others.collect::<Vec<_>>()).await
+        self.yank_nodes(&others.collect::<Vec<_>>()).await
     }
 
     /// Sends `yank` in band, so that QEMU's main loop executes it.
@@ -126,27 +126,27 @@ impl Copies {
     /// Out of band, it runs on another thread and takes two locks in the opposite order of NBD's reconnect, which the
     /// main loop starts right after a failed write: QEMU can deadlock. So that is only for a main loop that is blocked,
     /// as it is while it waits for a silent replica, and for one node at a time: each cut may wake the main loop.
-    async fn cut_nodes(&self, nodes: &[String]) -> Result<(), CopiesError> {
+    async fn yank_nodes(&self, nodes: &[String]) -> Result<(), ReplicationError> {
         let mut timeout = YANK_IN_BAND_TIMEOUT;
         for node in nodes {
             let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });
             let result = match self.qmp.execute_raw("yank", instances.clone(), timeout).await {
-                Err(QmpError::NoAnswer { .. } | QmpError::NotSent { .. }) => {
+                Err(QmpError::TimedOut { .. } | QmpError::NotSent { .. }) => {
                     timeout = YANK_WAKE_UP_TIMEOUT;
-                    self.qmp.execute_urgent("yank", instances, COMMAND).await
+                    self.qmp.execute_oob("yank", instances, COMMAND_TIMEOUT).await
                 }
                 result => {
                     timeout = YANK_IN_BAND_TIMEOUT;
                     result
                 }
             };
-            unless_refused(result)?;
+            ignore_refusal(result)?;
         }
         Ok(())
     }
 
-    pub(super) async fn status(&self) -> Result<String, CopiesError> {
-        let answer = self.qmp.execute_raw("query-status", json!({}), COMMAND).await?;
+    pub(super) async fn status(&self) -> Result<String, ReplicationError> {
+        let answer = self.qmp.execute_raw("query-status", json!({}), COMMAND_TIMEOUT).await?;
         Ok(answer
             .get("status")
             .and_then(Value::as_str)
@@ -156,10 +156,13 @@ impl Copies {
 
     /// The commands that make these replicas the members of each set, from whatever an earlier change has left. The
     /// guest must stand still when they are executed.
-    async fn plan(&self, replicas: &[ReplicaName]) -> Result<Vec<Commands>, CopiesError> {
+    async fn plan(&self, replicas: &[ReplicaName]) -> Result<Vec<QmpBatch>, ReplicationError> {
         let graph = self.graph().await?;
         let nodes = self.nodes().await?;
-        let disks = self.disks.iter().filter(|disk| !graph.is_whole(disk, replicas));
+        let disks = self
+            .disks
+            .iter()
+            .filter(|disk| !graph.has_exact_members(disk, replicas));
         let plans = disks.map(|disk| {
             let size_bytes = nodes.size(&disk_node(&disk.name));
             let replicas: Vec<String> = replicas.iter().map(|name| name.node(disk)).collect();
@@ -168,81 +171,81 @@ impl Copies {
         Ok(plans.collect())
     }
 
-    async fn carry_out(&self, plans: Vec<Commands>) -> Result<(), CopiesError> {
+    async fn execute_plans(&self, plans: Vec<QmpBatch>) -> Result<(), ReplicationError> {
         for commands in plans {
-            self.qmp.execute_all(commands, DISK_COMMAND).await?;
+            self.qmp.execute_all(commands, DISK_COMMAND_TIMEOUT).await?;
         }
         Ok(())
     }
 
     /// QEMU has no command for a flush. This one changes nothing, and flushes first.
-    pub(super) async fn flush_disk(&self, disk: &Disk, replicas: &[ReplicaName]) -> Result<(), CopiesError> {
+    pub(super) async fn flush_disk(&self, disk: &Disk, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
         let below = match replicas {
             [] => disk_node(&disk.name),
-            _ => set_node(disk),
+            _ => quorum_node(disk),
         };
-        let (command, arguments) = put_below(disk, &below);
-        self.ask(command, arguments).await?;
+        let (command, arguments) = set_top_child(disk, &below);
+        self.execute(command, arguments).await?;
         Ok(())
     }
 
     /// Some distributions leave sets out of their QEMU. Better to learn it before the guest is paused.
-    async fn require_sets(&self) -> Result<(), CopiesError> {
+    async fn check_quorum_driver(&self) -> Result<(), ReplicationError> {
         const TRIAL: &str = "trial";
         let member = json!({ "driver": "blkdebug", "image": { "driver": "null-co" } });
         let set = json!({ "driver": "quorum", "node-name": TRIAL, "vote-threshold": 1, "children": [member] });
-        unless_refused(self.ask("blockdev-del", json!({ "node-name": TRIAL })).await)?;
-        self.ask("blockdev-add", set).await?;
-        self.ask("blockdev-del", json!({ "node-name": TRIAL })).await?;
+        ignore_refusal(self.execute("blockdev-del", json!({ "node-name": TRIAL })).await)?;
+        self.execute("blockdev-add", set).await?;
+        self.execute("blockdev-del", json!({ "node-name": TRIAL })).await?;
         Ok(())
     }
 }
 
 /// QMP commands with their arguments.
-type Commands = Vec<(&'static str, Value)>;
+type QmpBatch = Vec<(&'static str, Value)>;
 
-fn plan_disk(disk: &Disk, graph: &Graph, size_bytes: u64, replicas: &[String]) -> Commands {
-    let (set, hold) = (set_node(disk), hold_node(disk));
-    let mut commands = Commands::new();
-    let add_failing = |commands: &mut Commands, node: &str| {
+fn plan_disk(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[String]) -> QmpBatch {
+    let (set, hold) = (quorum_node(disk), hold_node(disk));
+    let mut commands = QmpBatch::new();
+    let add_failing = |commands: &mut QmpBatch, node: &str| {
         if !graph.has(node) {
-            commands.push(("blockdev-add", failing(node, size_bytes)));
+            commands.push(("blockdev-add", failing_node(node, size_bytes)));
         }
     };
-    let mut stand_ins = BTreeSet::new();
-    let members = graph.set(disk);
+    let mut placeholders = BTreeSet::new();
+    let members = graph.quorum_children(disk);
     for (role, member) in members {
         if !is_replica(member) {
-            stand_ins.extend((*member != disk_node(&disk.name)).then(|| member.clone()));
+            placeholders.extend((*member != disk_node(&disk.name)).then(|| member.clone()));
         } else if !replicas.contains(member) {
             // QEMU flushes a set before it lets go of it, and this one may not answer.
-            let stand_in = stand_in(member);
+            let stand_in = placeholder_node(member);
             add_failing(&mut commands, &stand_in);
             if !members.iter().any(|(_, member)| *member == stand_in) {
                 commands.push(("x-blockdev-change", json!({ "parent": set, "node": stand_in })));
             }
             commands.push(("x-blockdev-change", json!({ "parent": set, "child": role })));
-            stand_ins.insert(stand_in);
+            placeholders.insert(stand_in);
         }
     }
     // A set accepts only members that nobody else writes to.
     add_failing(&mut commands, &hold);
-    commands.push(put_below(disk, &hold));
+    commands.push(set_top_child(disk, &hold));
     if graph.has(&set) {
         commands.push(remove(&set));
     }
-    commands.extend(stand_ins.iter().map(|stand_in| remove(stand_in)));
+    commands.extend(placeholders.iter().map(|stand_in| remove(stand_in)));
     if replicas.is_empty() {
-        commands.push(put_below(disk, &disk_node(&disk.name)));
+        commands.push(set_top_child(disk, &disk_node(&disk.name)));
     } else {
-        commands.push(("blockdev-add", set_options(disk, replicas)));
-        commands.push(put_below(disk, &set));
+        commands.push(("blockdev-add", quorum_options(disk, replicas)));
+        commands.push(set_top_child(disk, &set));
     }
     commands.push(remove(&hold));
     commands
 }
 
-fn put_below(disk: &Disk, node: &str) -> (&'static str, Value) {
+fn set_top_child(disk: &Disk, node: &str) -> (&'static str, Value) {
     ("blockdev-reopen", json!({ "options": [top_options(disk, node)] }))
 }
 

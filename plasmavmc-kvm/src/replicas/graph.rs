@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use plasmavmc_types::Disk;
 use serde_json::Value;
 
-use super::replica::{ReplicaName, set_node};
+use super::replica::{ReplicaName, quorum_node};
 use crate::argv::{disk_node, top_node};
 
 #[derive(Debug, Default)]
-pub(crate) struct Graph {
+pub(crate) struct BlockGraph {
     /// Every node, with what it uses: the role, and the other node.
     nodes: BTreeMap<String, Vec<(String, String)>>,
 }
 
-impl Graph {
+impl BlockGraph {
     pub fn read(answer: &Value) -> Self {
         let list = |key: &str| answer.get(key).and_then(Value::as_array).into_iter().flatten();
         let names: BTreeMap<u64, &str> = list("nodes")
@@ -51,29 +51,34 @@ impl Graph {
     }
 
     /// The members of the set of a disk, with their roles; nothing if it has no set.
-    pub fn set(&self, disk: &Disk) -> &[(String, String)] {
-        self.nodes.get(&set_node(disk)).map(Vec::as_slice).unwrap_or_default()
+    pub fn quorum_children(&self, disk: &Disk) -> &[(String, String)] {
+        self.nodes
+            .get(&quorum_node(disk))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// What the guest's reads and writes of this disk reach: the disk, or the members of its set.
     pub fn members(&self, disk: &Disk) -> Vec<String> {
         let below = self.nodes.get(&top_node(&disk.name)).and_then(|uses| uses.first());
         match below {
-            Some((_, below)) if *below == set_node(disk) => {
-                self.set(disk).iter().map(|(_, member)| member.clone()).collect()
-            }
+            Some((_, below)) if *below == quorum_node(disk) => self
+                .quorum_children(disk)
+                .iter()
+                .map(|(_, member)| member.clone())
+                .collect(),
             Some((_, below)) => vec![below.clone()],
             None => Vec::new(),
         }
     }
 
     /// Whether the guest's writes reach the disk and exactly these replicas.
-    pub fn is_whole(&self, disk: &Disk, replicas: &[ReplicaName]) -> bool {
+    pub fn has_exact_members(&self, disk: &Disk, replicas: &[ReplicaName]) -> bool {
         let mut members = self.members(disk);
-        let mut wanted = vec![disk_node(&disk.name)];
-        wanted.extend(replicas.iter().map(|name| name.node(disk)));
+        let mut expected = vec![disk_node(&disk.name)];
+        expected.extend(replicas.iter().map(|name| name.node(disk)));
         members.sort();
-        wanted.sort();
-        members == wanted
+        expected.sort();
+        members == expected
     }
 }

@@ -10,11 +10,11 @@ use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::path::Path;
 
 /// QEMU's names for the files, and for the only user.
-const KEYS: &str = "keys.psk";
-const PARAMETERS: &str = "dh-params.pem";
+const PSK_FILE: &str = "keys.psk";
+const DH_PARAMS_FILE: &str = "dh-params.pem";
 const USER: &str = "qemu";
 /// The group of RFC 7919. Without one, a server spends half a second to make its own.
-const GROUP: &str = include_str!("ffdhe2048.pem");
+const DH_GROUP: &str = include_str!("ffdhe2048.pem");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaKey(pub [u8; 32]);
@@ -38,8 +38,8 @@ impl ReplicaKey {
             let _ = write!(line, "{byte:02x}");
         }
         line.push('\n');
-        for (name, text) in [(KEYS, line.as_str()), (PARAMETERS, GROUP)] {
-            let mut file = create(&directory.join(name))?;
+        for (name, text) in [(PSK_FILE, line.as_str()), (DH_PARAMS_FILE, DH_GROUP)] {
+            let mut file = replace_file(&directory.join(name))?;
             file.write_all(text.as_bytes())?;
             if let Some((user, group)) = owner {
                 fchown(&file, Some(user), Some(group))?;
@@ -50,7 +50,7 @@ impl ReplicaKey {
 }
 
 /// Replaces a file without following a link, which QEMU may have put there.
-pub(crate) fn create(path: &Path) -> io::Result<File> {
+pub(crate) fn replace_file(path: &Path) -> io::Result<File> {
     // If something stays, the next call fails.
     let _ = fs::remove_file(path);
     File::options().write(true).create_new(true).mode(0o600).open(path)

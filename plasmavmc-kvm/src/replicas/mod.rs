@@ -9,22 +9,22 @@
 //! ```
 //! A write or flush of the guest succeeds only when the disk and all replicas have it. If one fails, QEMU pauses the
 //! guest and keeps its requests. They are repeated when the guest goes on: by then the caller has recorded that the
-//! replica does not count any more, and [`Copies::leave`] has taken it out. So whatever a guest was told to be written
+//! replica does not count any more, and [`Replication::leave`] has taken it out. So whatever a guest was told to be written
 //! is on every replica that counts.
 //!
-//! A bitmap for each copy marks the writes that it may lack, from [`Copies::track`] on. It goes on while the replica is in
-//! the set, because a write that failed may be on one side only. Only [`Copies::flush`] removes marks: until then, what
+//! A bitmap for each copy marks the writes that it may lack, from [`Replication::track`] on. It goes on while the replica is in
+//! the set, because a write that failed may be on one side only. Only [`Replication::flush`] removes marks: until then, what
 //! a replica has received may get lost with its program or its host.
 //!
-//! Must never happen: the guest goes on with half of a change, or with a replica too few or too many ([`Copies::go_on`]
+//! Must never happen: the guest goes on with half of a change, or with a replica too few or too many ([`Replication::go_on`]
 //! compares them; if somebody else says `cont` in the middle of a change, writes fail, or the replica does not join); QEMU waits for a silent replica: its connections are cut first, by
 //! commands that QEMU executes even while it waits.
 
 mod change;
-mod copy;
 pub(crate) mod graph;
 pub(crate) mod key;
 mod replica;
+mod sync;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -34,25 +34,25 @@ use futures::FutureExt;
 use plasmavmc_types::{Disk, ShortName, VmSpec};
 use serde_json::{Value, json};
 
-use crate::argv::can_have_copies;
+use crate::argv::is_replicable;
 use crate::file;
-use crate::qmp::{ConnectError, Qmp, QmpError, connect_for_urgent};
+use crate::qmp::{ConnectError, Qmp, QmpError, connect_oob};
 
-use graph::Graph;
+use graph::BlockGraph;
 
 pub use key::ReplicaKey;
-pub use replica::{Replica, ReplicaName};
+pub use replica::{ReplicaEndpoint, ReplicaName};
 
 /// For a command that QEMU answers from memory.
-const COMMAND: Duration = Duration::from_secs(5);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a command that may have to wait for a disk, or for a replica that still answers.
-const DISK_COMMAND: Duration = Duration::from_secs(30);
+const DISK_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
-pub enum CopiesError {
+pub enum ReplicationError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// If QEMU did not answer, a replica may be silent: [`Copies::leave`] takes it out all the same.
+    /// If QEMU did not answer, a replica may be silent: [`Replication::leave`] takes it out all the same.
     #[error("QEMU command failed")]
     Qmp(#[from] QmpError),
     #[error("the storage daemon of replica {replica} is unreachable at {address}: {problem}")]
@@ -64,44 +64,44 @@ pub enum CopiesError {
     #[error("cannot write to the runtime directory of the VM")]
     Directory(#[from] std::io::Error),
     #[error("the guest wrote to the disk while the replica was being attached")]
-    Overtaken,
+    ConcurrentWrite,
     #[error(
         "changes to disk {disk} were not tracked for the replica: a full comparison or sync is \
          required"
     )]
     NotTracked { disk: ShortName },
-    #[error("disk {disk} has {have_bytes} bytes, but its replica has {replica_bytes}")]
-    SizeDiffers {
+    #[error("disk {disk} has {disk_bytes} bytes, but its replica has {replica_bytes}")]
+    SizeMismatch {
         disk: ShortName,
-        have_bytes: u64,
+        disk_bytes: u64,
         replica_bytes: u64,
     },
     #[error("failed to sync disk {disk}: {problem}")]
-    NotCopied { disk: ShortName, problem: String },
-    #[error("the sync of replica {replica} made no progress for {} s", copy::STALLED.as_secs())]
+    SyncFailed { disk: ShortName, problem: String },
+    #[error("the sync of replica {replica} made no progress for {} s", sync::STALL_TIMEOUT.as_secs())]
     Stalled { replica: ReplicaName },
-    #[error("writes to disk {disk} go to {found}, expected the disk and these replicas: {wanted}")]
-    NotAsWanted {
+    #[error("writes to disk {disk} go to {found}, expected the disk and these replicas: {expected}")]
+    MemberMismatch {
         disk: ShortName,
         found: String,
-        wanted: String,
+        expected: String,
     },
 }
 
 /// The replicas that QEMU writes to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Attached {
+pub struct AttachedReplicas {
     pub replicas: Vec<ReplicaName>,
     /// False: a change was not finished, or there is a replica that the caller does not know.
-    pub is_whole: bool,
+    pub is_complete: bool,
 }
 
 /// The disks of one VM that can have replicas, and the monitor to change them.
 ///
 /// One caller at a time changes them. If its server ends in the middle of a change, the next one calls
-/// [`Copies::leave`] or [`Copies::join`] again, which begin with whatever they find.
+/// [`Replication::leave`] or [`Replication::join`] again, which begin with whatever they find.
 #[derive(Debug, Clone)]
-pub struct Copies {
+pub struct Replication {
     directory: PathBuf,
     /// The user and group that QEMU runs as, if they are not our own.
     user: Option<(u32, u32)>,
@@ -109,25 +109,20 @@ pub struct Copies {
     disks: Vec<Disk>,
 }
 
-impl Copies {
+impl Replication {
     /// Whether the QEMU in this runtime directory was started with [`crate::argv::Placed::copies`].
-    pub fn are_possible(directory: &Path) -> bool {
-        directory.join(file::COPIES_SOCKET).symlink_metadata().is_ok()
+    pub fn is_enabled(directory: &Path) -> bool {
+        directory.join(file::REPLICATION_SOCKET).symlink_metadata().is_ok()
     }
 
     /// `directory` is the VM's runtime directory. The VM was started with [`crate::argv::Placed::copies`].
-    pub async fn connect(directory: &Path, spec: &VmSpec, user: Option<(u32, u32)>) -> Result<Self, CopiesError> {
-        let connection = connect_for_urgent(&directory.join(file::COPIES_SOCKET), COMMAND).await?;
+    pub async fn connect(directory: &Path, spec: &VmSpec, user: Option<(u32, u32)>) -> Result<Self, ReplicationError> {
+        let connection = connect_oob(&directory.join(file::REPLICATION_SOCKET), COMMAND_TIMEOUT).await?;
         Ok(Self {
             directory: directory.to_owned(),
             user,
             qmp: connection.qmp,
-            disks: spec
-                .disks
-                .iter()
-                .filter(|disk| can_have_copies(disk))
-                .cloned()
-                .collect(),
+            disks: spec.disks.iter().filter(|disk| is_replicable(disk)).cloned().collect(),
         })
     }
 
@@ -137,33 +132,35 @@ impl Copies {
     }
 
     pub fn is_closed(&self) -> bool {
-        self.qmp.ended().now_or_never().is_some()
+        self.qmp.closed().now_or_never().is_some()
     }
 
     /// Which of these replicas take part in every write, for a server that finds the VM running.
-    pub async fn attached(&self, known: &[ReplicaName]) -> Result<Attached, CopiesError> {
+    pub async fn attached(&self, known: &[ReplicaName]) -> Result<AttachedReplicas, ReplicationError> {
         let graph = self.graph().await?;
         let is_in = |name: &&ReplicaName| {
             let mut disks = self.disks.iter();
             disks.all(|disk| graph.members(disk).contains(&name.node(disk)))
         };
         let replicas: Vec<ReplicaName> = known.iter().filter(is_in).cloned().collect();
-        let is_whole = self.disks.iter().all(|disk| graph.is_whole(disk, &replicas));
-        Ok(Attached { replicas, is_whole })
+        let is_complete = self.disks.iter().all(|disk| graph.has_exact_members(disk, &replicas));
+        Ok(AttachedReplicas { replicas, is_complete })
     }
 
-    async fn graph(&self) -> Result<Graph, CopiesError> {
-        let answer = self.qmp.execute_raw("x-debug-query-block-graph", json!({}), COMMAND);
-        Ok(Graph::read(&answer.await?))
+    async fn graph(&self) -> Result<BlockGraph, ReplicationError> {
+        let answer = self
+            .qmp
+            .execute_raw("x-debug-query-block-graph", json!({}), COMMAND_TIMEOUT);
+        Ok(BlockGraph::read(&answer.await?))
     }
 
-    async fn ask(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
-        self.qmp.execute_raw(command, arguments, DISK_COMMAND).await
+    async fn execute(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
+        self.qmp.execute_raw(command, arguments, DISK_COMMAND_TIMEOUT).await
     }
 }
 
 /// For commands that remove what may not be there.
-fn unless_refused(result: Result<Value, QmpError>) -> Result<(), QmpError> {
+fn ignore_refusal(result: Result<Value, QmpError>) -> Result<(), QmpError> {
     match result {
         Ok(_) | Err(QmpError::Refused { .. }) => Ok(()),
         Err(error) => Err(error),

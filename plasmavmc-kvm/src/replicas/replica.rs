@@ -8,7 +8,7 @@ use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 
 use super::ReplicaKey;
-use crate::argv::{digest, disk_node, key};
+use crate::argv::{digest, disk_node, node_key};
 
 /// As many digits as fit into the name of a block node.
 const TAG_BITS: u32 = 36;
@@ -16,37 +16,37 @@ const TAG_BITS: u32 = 36;
 /// One opening of one copy. It is never used twice, so a connection can only reach the program it was made for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaName {
-    copy: String,
+    replica: String,
     text: String,
 }
 
 impl ReplicaName {
     /// `export` is new for every opening, and `boot` for every start of the replica's host: what was written before a
     /// reboot may be lost.
-    pub fn new(copy: impl fmt::Display, export: u64, boot: impl fmt::Display) -> Self {
-        let copy = copy.to_string();
-        let text = format!("{copy}.{export}.{boot}");
-        Self { copy, text }
+    pub fn new(replica: impl fmt::Display, export: u64, boot: impl fmt::Display) -> Self {
+        let replica = replica.to_string();
+        let text = format!("{replica}.{export}.{boot}");
+        Self { replica, text }
     }
 
     /// The name under which the storage program offers a disk.
-    pub fn export_of(&self, disk: &ShortName) -> String {
+    pub fn export_name(&self, disk: &ShortName) -> String {
         format!("{}/{disk}", self.text)
     }
 
     /// The number of the opening in such a name.
-    pub fn export_in(name: &str) -> Option<u64> {
+    pub fn parse_export_number(name: &str) -> Option<u64> {
         name.split('.').nth(1)?.parse().ok()
     }
 
     /// Marks what the copy may lack on its disk, whichever opening it has.
     pub(super) fn bitmap(&self) -> String {
-        bitmap_of(&self.copy)
+        bitmap_name(&self.replica)
     }
 
     /// Marks what is still to be copied to this opening. What was copied may be lost until it is flushed, so this is not
     /// the same.
-    pub(super) fn left_bitmap(&self) -> String {
+    pub(super) fn remaining_bitmap(&self) -> String {
         format!("left-{}", self.text)
     }
 
@@ -61,12 +61,12 @@ impl ReplicaName {
 
     /// The block node of the replica of this disk.
     pub(super) fn node(&self, disk: &Disk) -> String {
-        format!("r{:09x}-{}", self.tag(), key(&disk.name))
+        format!("r{:09x}-{}", self.tag(), node_key(&disk.name))
     }
 }
 
-pub(super) fn bitmap_of(copy: &str) -> String {
-    format!("copy-{copy}")
+pub(super) fn bitmap_name(replica: &str) -> String {
+    format!("copy-{replica}")
 }
 
 impl fmt::Display for ReplicaName {
@@ -77,20 +77,20 @@ impl fmt::Display for ReplicaName {
 
 /// A replica that can be reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replica {
+pub struct ReplicaEndpoint {
     pub name: ReplicaName,
     /// Where each disk is offered.
     pub disks: BTreeMap<ShortName, SocketAddr>,
     pub key: ReplicaKey,
 }
 
-impl Replica {
+impl ReplicaEndpoint {
     pub(super) fn options(&self, disk: &Disk, address: SocketAddr) -> Value {
         json!({
             "driver": "nbd",
             "node-name": self.name.node(disk),
             "server": { "type": "inet", "host": address.ip().to_string(), "port": address.port().to_string() },
-            "export": self.name.export_of(&disk.name),
+            "export": self.name.export_name(&disk.name),
             // A lost connection is an error at once: what was not flushed may be gone. QEMU still tries to reconnect
             // at the next request, until the connection is cut with `yank`.
             "reconnect-delay": 0,
@@ -101,12 +101,12 @@ impl Replica {
 }
 
 /// The set of a disk and its replicas. With fewer votes than members, a write that one of them lacks would succeed.
-pub(super) fn set_options(disk: &Disk, replicas: &[String]) -> Value {
+pub(super) fn quorum_options(disk: &Disk, replicas: &[String]) -> Value {
     let mut children = vec![disk_node(&disk.name)];
     children.extend_from_slice(replicas);
     json!({
         "driver": "quorum",
-        "node-name": set_node(disk),
+        "node-name": quorum_node(disk),
         "vote-threshold": children.len(),
         "read-pattern": "fifo",
         "discard": "unmap",
@@ -115,7 +115,7 @@ pub(super) fn set_options(disk: &Disk, replicas: &[String]) -> Value {
 }
 
 /// A node that fails every read and write, so that the guest pauses again if it goes on too early.
-pub(super) fn failing(name: &str, size_bytes: u64) -> Value {
+pub(super) fn failing_node(name: &str, size_bytes: u64) -> Value {
     let errors = ["read", "write", "write-zeroes", "discard"];
     let errors = errors.map(|kind| json!({ "event": "none", "iotype": kind, "errno": 5 }));
     json!({
@@ -126,17 +126,17 @@ pub(super) fn failing(name: &str, size_bytes: u64) -> Value {
     })
 }
 
-pub(super) fn set_node(disk: &Disk) -> String {
-    format!("set-{}", key(&disk.name))
+pub(super) fn quorum_node(disk: &Disk) -> String {
+    format!("set-{}", node_key(&disk.name))
 }
 
 /// Carries the node above the disk while the set below it is made anew.
 pub(super) fn hold_node(disk: &Disk) -> String {
-    format!("hold-{}", key(&disk.name))
+    format!("hold-{}", node_key(&disk.name))
 }
 
 /// Takes the place of a replica that leaves.
-pub(super) fn stand_in(replica_node: &str) -> String {
+pub(super) fn placeholder_node(replica_node: &str) -> String {
     replica_node.replacen('r', "x", 1)
 }
 

@@ -12,12 +12,12 @@ use rustix::fs::OFlags;
 use super::RuntimeDirectory;
 
 /// A longer log is cut.
-pub const LONGEST_LOG_BYTES: u64 = 4 * 1024 * 1024;
+pub const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
 /// How much of a log's end is kept.
 const KEPT_BYTES: u64 = 1024 * 1024;
-const COPIED_AT_ONCE: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// If a guest writes faster than we copy, the output after this limit is lost.
-const MOST_COPIES: usize = 64;
+const MAX_CHUNKS: usize = 64;
 
 impl RuntimeDirectory {
     /// Cuts a log that has become too long, and keeps its end. Returns the number of bytes removed.
@@ -28,7 +28,7 @@ impl RuntimeDirectory {
             Err(error) => return Err(error),
         };
         let found = log.metadata()?;
-        if found.len() <= LONGEST_LOG_BYTES {
+        if found.len() <= MAX_LOG_BYTES {
             return Ok(0);
         }
         // The directory may belong to the user that QEMU runs as, who must not be able to have other files cut.
@@ -38,13 +38,13 @@ impl RuntimeDirectory {
                 "not a regular file with a single hard link",
             ));
         }
-        cut(&log, found.len() - KEPT_BYTES)
+        trim_front(&log, found.len() - KEPT_BYTES)
     }
 }
 
 impl RuntimeDirectory {
     /// The end of a log; empty if there is no log.
-    pub fn end_of_log(&self, name: &str, bytes: usize) -> io::Result<Vec<u8>> {
+    pub fn log_tail(&self, name: &str, bytes: usize) -> io::Result<Vec<u8>> {
         let log = match self.open_file(name, OFlags::RDONLY) {
             Ok(log) => log,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -60,10 +60,10 @@ impl RuntimeDirectory {
 
 /// Moves the content after `from` to the beginning of the file, including data appended meanwhile, and truncates the
 /// file there.
-fn cut(log: &File, from: u64) -> io::Result<u64> {
-    let mut buffer = vec![0; COPIED_AT_ONCE];
+fn trim_front(log: &File, from: u64) -> io::Result<u64> {
+    let mut buffer = vec![0; CHUNK_BYTES];
     let (mut read_to, mut written_to) = (from, 0);
-    for _ in 0..MOST_COPIES {
+    for _ in 0..MAX_CHUNKS {
         let count = log.read_at(&mut buffer, read_to)?;
         if count == 0 {
             break;
@@ -105,19 +105,19 @@ mod tests {
         let path = directory.path().join("console.log");
         assert_eq!(directory.cap_log("console.log").unwrap(), 0, "there is none");
         let mut writer = File::options().append(true).create(true).open(&path).unwrap();
-        writer.write_all(&lines(0, LONGEST_LOG_BYTES)).unwrap();
+        writer.write_all(&lines(0, MAX_LOG_BYTES)).unwrap();
         assert_eq!(directory.cap_log("console.log").unwrap(), 0, "it is not too long");
         writer.write_all(b"the last line.\n\n").unwrap();
         assert_eq!(
             directory.cap_log("console.log").unwrap(),
-            LONGEST_LOG_BYTES + 16 - KEPT_BYTES
+            MAX_LOG_BYTES + 16 - KEPT_BYTES
         );
         writer.write_all(b"and on it goes\n").unwrap();
 
         let kept = std::fs::read(&path).unwrap();
         assert_eq!(kept.len() as u64, KEPT_BYTES + 15);
         assert!(kept.ends_with(b"the last line.\n\nand on it goes\n"));
-        let first = (LONGEST_LOG_BYTES + 16 - KEPT_BYTES) / 16;
+        let first = (MAX_LOG_BYTES + 16 - KEPT_BYTES) / 16;
         assert!(kept.starts_with(&lines(first, KEPT_BYTES - 16)));
     }
 
@@ -125,10 +125,10 @@ mod tests {
     fn the_end_of_a_log_is_read() {
         let vms = tempfile::tempdir().unwrap();
         let directory = directory(vms.path());
-        assert_eq!(directory.end_of_log("console.log", 10).unwrap(), b"");
+        assert_eq!(directory.log_tail("console.log", 10).unwrap(), b"");
         std::fs::write(directory.path().join("console.log"), "SeaBIOS\nlogin: ").unwrap();
-        assert_eq!(directory.end_of_log("console.log", 100).unwrap(), b"SeaBIOS\nlogin: ");
-        assert_eq!(directory.end_of_log("console.log", 7).unwrap(), b"login: ");
+        assert_eq!(directory.log_tail("console.log", 100).unwrap(), b"SeaBIOS\nlogin: ");
+        assert_eq!(directory.log_tail("console.log", 7).unwrap(), b"login: ");
     }
 
     #[test]
@@ -136,13 +136,13 @@ mod tests {
         let vms = tempfile::tempdir().unwrap();
         let directory = directory(vms.path());
         let other = vms.path().join("other");
-        std::fs::write(&other, vec![b'x'; LONGEST_LOG_BYTES as usize + 1]).unwrap();
+        std::fs::write(&other, vec![b'x'; MAX_LOG_BYTES as usize + 1]).unwrap();
         let name = directory.path().join("console.log");
         std::os::unix::fs::symlink(&other, &name).unwrap();
         directory.cap_log("console.log").unwrap_err();
         std::fs::remove_file(&name).unwrap();
         std::fs::hard_link(&other, &name).unwrap();
         directory.cap_log("console.log").unwrap_err();
-        assert_eq!(other.metadata().unwrap().len(), LONGEST_LOG_BYTES + 1);
+        assert_eq!(other.metadata().unwrap().len(), MAX_LOG_BYTES + 1);
     }
 }

@@ -36,7 +36,7 @@ use plasmavmc_types::VmId;
 use rustix::fs::{AtFlags, FlockOperation, Gid, Mode, OFlags, Uid};
 
 pub use crate::file;
-pub use log::LONGEST_LOG_BYTES;
+pub use log::MAX_LOG_BYTES;
 pub use record::StartRecord;
 
 /// The suffix of a directory that is being removed.
@@ -44,9 +44,9 @@ const REMOVED: &str = "removed";
 
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    #[error("cannot {what} {}", path.display())]
+    #[error("cannot {action} {}", path.display())]
     Io {
-        what: &'static str,
+        action: &'static str,
         path: PathBuf,
         source: io::Error,
     },
@@ -91,10 +91,10 @@ impl AsFd for DirectoryLock {
 
 /// The entries of the parent directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Found {
+pub struct RuntimeScan {
     pub vms: Vec<VmId>,
     /// Neither a VM's directory nor the remainder of one.
-    pub strangers: Vec<PathBuf>,
+    pub unknown_entries: Vec<PathBuf>,
 }
 
 impl RuntimeDirectory {
@@ -144,7 +144,7 @@ impl RuntimeDirectory {
     }
 
     /// Makes the user that QEMU runs as the owner of the directory, because QEMU has to create its sockets in it.
-    pub fn give_to(&self, user: u32, group: u32) -> Result<(), RuntimeError> {
+    pub fn chown(&self, user: u32, group: u32) -> Result<(), RuntimeError> {
         let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
         let given = rustix::fs::fchown(&self.directory, Some(user), Some(group));
         given.map_err(|errno| io_error("change the owner of", &self.path())(errno.into()))
@@ -264,8 +264,8 @@ impl RuntimeDirectory {
 }
 
 /// Lists the VMs that have a directory. Completes interrupted removals.
-pub fn scan(vms: &Path) -> Result<Found, RuntimeError> {
-    let mut found = Found::default();
+pub fn scan(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
+    let mut found = RuntimeScan::default();
     let entries = match std::fs::read_dir(vms) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
@@ -278,11 +278,11 @@ pub fn scan(vms: &Path) -> Result<Found, RuntimeError> {
         match (id, path.extension().map(|extension| extension == REMOVED)) {
             (Some(id), None) if is_directory => found.vms.push(id),
             (Some(_), Some(true)) => remove_all(&path)?,
-            _ => found.strangers.push(path),
+            _ => found.unknown_entries.push(path),
         }
     }
     found.vms.sort_unstable();
-    found.strangers.sort_unstable();
+    found.unknown_entries.sort_unstable();
     Ok(found)
 }
 
@@ -294,9 +294,9 @@ fn remove_all(path: &Path) -> Result<(), RuntimeError> {
     }
 }
 
-fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RuntimeError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RuntimeError {
     let path = path.to_owned();
-    move |source| RuntimeError::Io { what, path, source }
+    move |source| RuntimeError::Io { action, path, source }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::{RuntimeDirectory, RuntimeError, file, io_error};
-use crate::argv::{HostFacts, PciSlots, Placed};
+use crate::argv::{PciSlots, QemuCapabilities, VmResources};
 
 /// Every version of this program can read its own format and all earlier ones.
 const FORMAT: u32 = 1;
@@ -21,25 +21,25 @@ pub struct StartRecord {
     pub id: VmId,
     pub attempt: AttemptId,
     pub spec: VmSpec,
-    pub host: HostFacts,
-    pub placed: Placed,
+    pub host: QemuCapabilities,
+    pub placed: VmResources,
     /// Changes when devices are plugged in and out.
     pub slots: PciSlots,
 }
 
 #[derive(Serialize)]
-struct Written<'a> {
+struct StartRecordFileRef<'a> {
     format: u32,
     machine: &'a StartRecord,
 }
 
 #[derive(Deserialize)]
-struct Format {
+struct RecordHeader {
     format: u32,
 }
 
 #[derive(Deserialize)]
-struct Stored {
+struct StartRecordFile {
     machine: StartRecord,
 }
 
@@ -47,7 +47,7 @@ impl RuntimeDirectory {
     /// Writes the record atomically: after a failure the earlier one remains.
     pub fn write_record(&self, record: &StartRecord) -> Result<(), RuntimeError> {
         let path = self.path().join(file::MACHINE);
-        let written = Written {
+        let written = StartRecordFileRef {
             format: FORMAT,
             machine: record,
         };
@@ -90,11 +90,11 @@ impl RuntimeDirectory {
         let mut bytes = Vec::new();
         let mut limited = open.take(MAX_RECORD_BYTES);
         limited.read_to_end(&mut bytes).map_err(io_error("read", &path))?;
-        let Format { format } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
+        let RecordHeader { format } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if format > FORMAT {
             return Err(RuntimeError::NewerRecord { path, format });
         }
-        let Stored { machine } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
+        let StartRecordFile { machine } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if machine.id != self.id {
             return Err(bad(format!("it belongs to VM {}", machine.id)));
         }

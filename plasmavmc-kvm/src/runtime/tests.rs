@@ -4,7 +4,7 @@ use plasmavmc_types::{AttemptId, VmName, VmSpec, VmSpecFields};
 use uuid::Uuid;
 
 use super::*;
-use crate::argv::{Accelerator, HostFacts, Placed, UefiFirmwares, command_line};
+use crate::argv::{Accelerator, QemuCapabilities, UefiFirmwares, VmResources, command_line};
 use crate::qemu::QemuVersion;
 
 fn id(number: u128) -> VmId {
@@ -13,13 +13,13 @@ fn id(number: u128) -> VmId {
 
 fn record(number: u128) -> StartRecord {
     let spec = VmSpec::new(VmSpecFields::new(VmName::new("a").unwrap(), 1, 64)).unwrap();
-    let host = HostFacts {
-        qemu: QemuVersion::OLDEST,
+    let host = QemuCapabilities {
+        qemu: QemuVersion::MIN_SUPPORTED,
         accelerator: Accelerator::Tcg,
         cpu_model: None,
         uefi: UefiFirmwares::default(),
     };
-    let placed = Placed::default();
+    let placed = VmResources::default();
     let slots = command_line(&spec, id(number), &host, &placed).unwrap().slots;
     StartRecord {
         id: id(number),
@@ -148,7 +148,7 @@ fn a_directory_is_closed_to_others_even_if_it_was_open() {
 #[test]
 fn a_scan_tells_vms_from_leftovers_and_strangers() {
     let vms = tempfile::tempdir().unwrap();
-    assert_eq!(scan(&vms.path().join("none")).unwrap(), Found::default());
+    assert_eq!(scan(&vms.path().join("none")).unwrap(), RuntimeScan::default());
     for number in [2, 1] {
         RuntimeDirectory::create(vms.path(), id(number)).unwrap();
     }
@@ -158,6 +158,6 @@ fn a_scan_tells_vms_from_leftovers_and_strangers() {
     std::fs::write(&stranger, "").unwrap();
     let found = scan(vms.path()).unwrap();
     assert_eq!(found.vms, [id(1), id(2)]);
-    assert_eq!(found.strangers, [stranger]);
+    assert_eq!(found.unknown_entries, [stranger]);
     assert!(!leftover.exists());
 }

@@ -22,10 +22,10 @@ use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
-use crate::argv::taps_of;
+use crate::argv::tap_count;
 
 /// Maps each cluster network that this host is connected to, to its bridge on this host.
-pub type Networks = BTreeMap<ShortName, BridgeName>;
+pub type NetworkBridges = BTreeMap<ShortName, BridgeName>;
 
 /// The prefix of a tap's name, before the digits.
 const PREFIX: &str = "pv";
@@ -33,7 +33,7 @@ const PREFIX: &str = "pv";
 const DIGITS: usize = 12;
 /// The first byte of a tap's own MAC address. A bridge uses the lowest address of its ports as its own, and this one is
 /// higher than that of every real card.
-const HIGH: u8 = 0xfe;
+const MAC_FIRST_BYTE: u8 = 0xfe;
 const TUN: &str = "/dev/net/tun";
 
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +44,12 @@ pub enum TapError {
         source: std::io::Error,
     },
     #[error(
-        "no permission to {what}: bridges require CAP_NET_ADMIN \
+        "no permission to {action}: bridges require CAP_NET_ADMIN \
          (AmbientCapabilities=CAP_NET_ADMIN in the systemd unit) and read-write access to {TUN}; \
          a card on network user requires neither"
     )]
     NotPermitted {
-        what: String,
+        action: String,
         #[source]
         source: std::io::Error,
     },
@@ -65,9 +65,9 @@ pub enum TapError {
          that is still exiting?"
     )]
     NameTaken { tap: String, nic: ShortName },
-    #[error("cannot {what}")]
+    #[error("cannot {action}")]
     Io {
-        what: String,
+        action: String,
         #[source]
         source: std::io::Error,
     },
@@ -87,7 +87,7 @@ pub fn tap_name(vm: VmId, nic: &ShortName) -> String {
 }
 
 /// Opens the taps of a card, one per queue; none if the card needs none. If one fails, nothing is left behind.
-pub fn open_nic(nic: &Nic, vm: VmId, networks: &Networks) -> Result<Vec<OwnedFd>, TapError> {
+pub fn open_nic(nic: &Nic, vm: VmId, networks: &NetworkBridges) -> Result<Vec<OwnedFd>, TapError> {
     let bridge = match &nic.network {
         NicNetwork::User => return Ok(Vec::new()),
         NicNetwork::Bridge(bridge) => bridge,
@@ -99,33 +99,33 @@ pub fn open_nic(nic: &Nic, vm: VmId, networks: &Networks) -> Result<Vec<OwnedFd>
     if let Err(errno) = name_to_index(&control, bridge.as_str()) {
         return Err(match errno {
             Errno::NODEV => TapError::NoSuchBridge { bridge: bridge.clone() },
-            errno => failed(format!("look up bridge {bridge}"), errno),
+            errno => tap_error(format!("look up bridge {bridge}"), errno),
         });
     }
     let tap = tap_name(vm, &nic.name);
     let queues = open_queues(&tap, nic)?;
     // From here on only the descriptors keep the tap: an error drops them, and the tap disappears.
-    plug_in(&control, &tap, nic, bridge)?;
+    attach_to_bridge(&control, &tap, nic, bridge)?;
     Ok(queues)
 }
 
 fn open_queues(tap: &str, nic: &Nic) -> Result<Vec<OwnedFd>, TapError> {
-    let queues = taps_of(nic);
-    let wanted = |first| sys::Queue {
+    let queues = tap_count(nic);
+    let options = |first| sys::TapQueueOptions {
         first,
-        several: queues > 1,
+        multiqueue: queues > 1,
     };
     (0..queues)
         .map(|number| {
             let queue = open_tun()?;
-            match sys::set_interface(&queue, tap, wanted(number == 0)) {
+            match sys::set_interface(&queue, tap, options(number == 0)) {
                 Ok(()) => Ok(queue),
                 // The kernel returns EINVAL if the existing interface is not a tap.
                 Err(Errno::BUSY | Errno::INVAL) => Err(TapError::NameTaken {
                     tap: tap.to_owned(),
                     nic: nic.name.clone(),
                 }),
-                Err(errno) => Err(failed(format!("create tap {tap}"), errno)),
+                Err(errno) => Err(tap_error(format!("create tap {tap}"), errno)),
             }
         })
         .collect()
@@ -136,26 +136,30 @@ fn open_tun() -> Result<OwnedFd, TapError> {
     match rustix::fs::open(TUN, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty()) {
         Ok(tun) => Ok(tun),
         Err(errno @ (Errno::NOENT | Errno::NODEV | Errno::NXIO)) => Err(TapError::NoTun { source: errno.into() }),
-        Err(errno) => Err(failed(format!("open {TUN}"), errno)),
+        Err(errno) => Err(tap_error(format!("open {TUN}"), errno)),
     }
 }
 
 /// Any socket works: the kernel uses it only to select the network namespace.
 fn control_socket() -> Result<OwnedFd, TapError> {
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
-        .map_err(|errno| failed("open a socket".to_owned(), errno))
+        .map_err(|errno| tap_error("open a socket".to_owned(), errno))
 }
 
 /// Sets the tap's address and MTU, adds it to the bridge and brings it up, in this order, so that the bridge never sees
 /// another address or MTU.
-fn plug_in(control: &OwnedFd, tap: &str, nic: &Nic, bridge: &BridgeName) -> Result<(), TapError> {
-    let doing = |what: &str| {
-        let what = format!("{what} tap {tap}");
-        move |errno| failed(what, errno)
+fn attach_to_bridge(control: &OwnedFd, tap: &str, nic: &Nic, bridge: &BridgeName) -> Result<(), TapError> {
+    let doing = |action: &str| {
+        let action = format!("{action} tap {tap}");
+        move |errno| tap_error(action, errno)
     };
     let mut address = nic.mac.bytes();
     // This must not be the guest's own address, which the bridge has to find behind the tap.
-    address[0] = if address[0] == HIGH { HIGH - 4 } else { HIGH };
+    address[0] = if address[0] == MAC_FIRST_BYTE {
+        MAC_FIRST_BYTE - 4
+    } else {
+        MAC_FIRST_BYTE
+    };
     sys::set_address(control, tap, address).map_err(doing("set the MAC address of"))?;
     let mtu = sys::mtu(control, bridge.as_str()).map_err(doing("read the bridge MTU for"))?;
     match sys::set_mtu(control, tap, mtu) {
@@ -168,16 +172,16 @@ fn plug_in(control: &OwnedFd, tap: &str, nic: &Nic, bridge: &BridgeName) -> Resu
         Ok(()) => {}
         Err(Errno::OPNOTSUPP | Errno::INVAL) => return Err(TapError::NotABridge { bridge: bridge.clone() }),
         Err(Errno::NODEV) => return Err(TapError::NoSuchBridge { bridge: bridge.clone() }),
-        Err(errno) => return Err(failed(format!("attach tap {tap} to bridge {bridge}"), errno)),
+        Err(errno) => return Err(tap_error(format!("attach tap {tap} to bridge {bridge}"), errno)),
     }
-    sys::turn_on(control, tap).map_err(doing("bring up"))
+    sys::bring_up(control, tap).map_err(doing("bring up"))
 }
 
-fn failed(what: String, errno: Errno) -> TapError {
+fn tap_error(action: String, errno: Errno) -> TapError {
     let source = errno.into();
     match errno {
-        Errno::PERM | Errno::ACCESS => TapError::NotPermitted { what, source },
-        _ => TapError::Io { what, source },
+        Errno::PERM | Errno::ACCESS => TapError::NotPermitted { action, source },
+        _ => TapError::Io { action, source },
     }
 }
 
@@ -213,19 +217,19 @@ mod tests {
     fn cards_without_a_bridge_need_nothing_and_unknown_networks_are_named() {
         let mac = MacAddress::new([0x52, 0x54, 0, 0, 0, 1]).unwrap();
         let of_user = Nic::new(label("net0"), mac, NicNetwork::User);
-        assert!(open_nic(&of_user, vm(1), &Networks::new()).unwrap().is_empty());
+        assert!(open_nic(&of_user, vm(1), &NetworkBridges::new()).unwrap().is_empty());
 
         let named = Nic::new(label("net0"), mac, NicNetwork::Named(label("blue")));
-        let error = open_nic(&named, vm(1), &Networks::new()).unwrap_err();
+        let error = open_nic(&named, vm(1), &NetworkBridges::new()).unwrap_err();
         assert!(error.to_string().contains("network blue"), "{error}");
-        let networks = Networks::from([(label("blue"), BridgeName::new("pv-no-bridge").unwrap())]);
+        let networks = NetworkBridges::from([(label("blue"), BridgeName::new("pv-no-bridge").unwrap())]);
         let error = open_nic(&named, vm(1), &networks).unwrap_err();
         assert!(matches!(error, TapError::NoSuchBridge { .. }), "{error}");
     }
 
     #[test]
     fn a_lack_of_rights_says_which() {
-        let error = failed("make tap pv1".to_owned(), Errno::PERM);
+        let error = tap_error("make tap pv1".to_owned(), Errno::PERM);
         assert!(error.to_string().contains("CAP_NET_ADMIN"), "{error}");
     }
 }

@@ -1,7 +1,7 @@
 //! The ioctls that create a tap and add it to a bridge. This is the only unsafe code of this crate: the kernel has no
 //! other interface for creating a tap, and no safe wrapper exists.
 //!
-//! All of them pass one value of fixed size, [`Request`], which the kernel reads and writes during the call and keeps
+//! All of them pass one value of fixed size, [`InterfaceRequest`], which the kernel reads and writes during the call and keeps
 //! no pointer to. It consists of plain bytes, so any content is a valid value.
 
 #![allow(unsafe_code, reason = "each block states why it is sound")]
@@ -36,14 +36,14 @@ const VALUE_BYTES: usize = if cfg!(target_pointer_width = "64") { 24 } else { 16
 /// The kernel's `struct ifreq`: a name, and a union of values.
 #[repr(C, align(8))]
 #[derive(Debug, Clone, Copy)]
-struct Request {
+struct InterfaceRequest {
     name: [u8; NAME_BYTES],
     value: [u8; VALUE_BYTES],
 }
 
-const _: () = assert!(size_of::<Request>() == NAME_BYTES + VALUE_BYTES);
+const _: () = assert!(size_of::<InterfaceRequest>() == NAME_BYTES + VALUE_BYTES);
 
-impl Request {
+impl InterfaceRequest {
     /// A name that is too long or contains a zero byte cannot be the name of an interface.
     fn new(interface: &str, value: &[u8]) -> Result<Self> {
         let mut request = Self {
@@ -69,34 +69,34 @@ impl Request {
     }
 }
 
-fn perform<const OPCODE: Opcode>(descriptor: impl AsFd, request: &mut Request) -> Result<()> {
+fn perform<const OPCODE: Opcode>(descriptor: impl AsFd, request: &mut InterfaceRequest) -> Result<()> {
     // SAFETY: every opcode in this module takes a pointer to a `struct ifreq`, and the kernel reads and writes at most
-    // the size of that struct. `Request` has its layout and size, any bytes are a valid `Request`, and the exclusive
+    // the size of that struct. `InterfaceRequest` has its layout and size, any bytes are a valid `InterfaceRequest`, and the exclusive
     // borrow lasts through the call, after which the kernel keeps no pointer. The opcodes have this meaning on a tun
     // file and on a socket; this module's parent, its only user, passes nothing else.
-    unsafe { ioctl(descriptor, Updater::<OPCODE, Request>::new(request)) }
+    unsafe { ioctl(descriptor, Updater::<OPCODE, InterfaceRequest>::new(request)) }
 }
 
 /// The kind of queue that a descriptor of `/dev/net/tun` becomes.
 #[derive(Debug, Clone, Copy)]
-pub struct Queue {
+pub struct TapQueueOptions {
     /// It creates the tap, which must not exist yet.
     pub first: bool,
     /// The tap has several queues.
-    pub several: bool,
+    pub multiqueue: bool,
 }
 
 /// Turns a descriptor of `/dev/net/tun` into a queue of a tap. Frames have a virtio header and no packet information
 /// header, as QEMU requires.
-pub fn set_interface(tun: impl AsFd, tap: &str, queue: Queue) -> Result<()> {
+pub fn set_interface(tun: impl AsFd, tap: &str, queue: TapQueueOptions) -> Result<()> {
     let mut flags = IFF_TAP | IFF_NO_PI | IFF_VNET_HDR;
-    if queue.several {
+    if queue.multiqueue {
         flags |= IFF_MULTI_QUEUE;
     }
     if queue.first {
         flags |= IFF_TUN_EXCL;
     }
-    let mut request = Request::new(tap, &flags.to_ne_bytes())?;
+    let mut request = InterfaceRequest::new(tap, &flags.to_ne_bytes())?;
     perform::<TUNSETIFF>(tun, &mut request)
 }
 
@@ -104,30 +104,30 @@ pub fn set_address(socket: impl AsFd, interface: &str, address: [u8; 6]) -> Resu
     let mut value = [0; 8];
     value[..2].copy_from_slice(&ARPHRD_ETHER.to_ne_bytes());
     value[2..].copy_from_slice(&address);
-    perform::<SIOCSIFHWADDR>(socket, &mut Request::new(interface, &value)?)
+    perform::<SIOCSIFHWADDR>(socket, &mut InterfaceRequest::new(interface, &value)?)
 }
 
 /// The MTU of an interface.
 pub fn mtu(socket: impl AsFd, interface: &str) -> Result<i32> {
-    let mut request = Request::new(interface, &[])?;
+    let mut request = InterfaceRequest::new(interface, &[])?;
     perform::<SIOCGIFMTU>(socket, &mut request)?;
     Ok(request.number())
 }
 
 pub fn set_mtu(socket: impl AsFd, interface: &str, mtu: i32) -> Result<()> {
-    perform::<SIOCSIFMTU>(socket, &mut Request::new(interface, &mtu.to_ne_bytes())?)
+    perform::<SIOCSIFMTU>(socket, &mut InterfaceRequest::new(interface, &mtu.to_ne_bytes())?)
 }
 
 pub fn add_to_bridge(socket: impl AsFd, bridge: &str, port_index: u32) -> Result<()> {
-    perform::<SIOCBRADDIF>(socket, &mut Request::new(bridge, &port_index.to_ne_bytes())?)
+    perform::<SIOCBRADDIF>(socket, &mut InterfaceRequest::new(bridge, &port_index.to_ne_bytes())?)
 }
 
 /// Brings an interface up, and keeps its other flags.
-pub fn turn_on(socket: impl AsFd, interface: &str) -> Result<()> {
-    let mut request = Request::new(interface, &[])?;
+pub fn bring_up(socket: impl AsFd, interface: &str) -> Result<()> {
+    let mut request = InterfaceRequest::new(interface, &[])?;
     perform::<SIOCGIFFLAGS>(&socket, &mut request)?;
     let flags = request.flags() | IFF_UP;
-    perform::<SIOCSIFFLAGS>(&socket, &mut Request::new(interface, &flags.to_ne_bytes())?)
+    perform::<SIOCSIFFLAGS>(&socket, &mut InterfaceRequest::new(interface, &flags.to_ne_bytes())?)
 }
 
 #[cfg(test)]
@@ -137,9 +137,9 @@ mod tests {
     #[test]
     fn a_name_that_does_not_fit_names_no_interface() {
         for bad in ["", "a-name-of-16-byt", "with\0zero"] {
-            assert_eq!(Request::new(bad, &[]).unwrap_err(), Errno::NODEV, "{bad:?}");
+            assert_eq!(InterfaceRequest::new(bad, &[]).unwrap_err(), Errno::NODEV, "{bad:?}");
         }
-        let longest = Request::new("a-name-of-15-by", &7_u16.to_ne_bytes()).unwrap();
+        let longest = InterfaceRequest::new("a-name-of-15-by", &7_u16.to_ne_bytes()).unwrap();
         assert_eq!((longest.name[15], longest.flags()), (0, 7));
     }
 

@@ -5,41 +5,41 @@ use std::time::Duration;
 
 use plasmavmc_agent::message::{NetworkCard, Period, Report};
 
-use super::process::Outside;
+use super::process::ProcessUsage;
 
 /// The length of a step, and how many are kept: an hour, a day, and a month.
 const STEPS: [(u32, usize); 3] = [(10, 360), (300, 288), (7200, 360)];
 
 /// Permille of processors, memory and the fullest disk; bytes per second received, sent, read and written.
-pub type Usage = [u32; 7];
+pub type UsageSample = [u32; 7];
 
 #[derive(Debug)]
-pub struct History {
+pub struct UsageHistory {
     rings: [Ring; STEPS.len()],
 }
 
 #[derive(Debug)]
 struct Ring {
     step_s: u32,
-    most: usize,
+    capacity: usize,
     /// When each step began, and its average.
-    steps: VecDeque<(u32, Usage)>,
-    current: Option<Current>,
+    steps: VecDeque<(u32, UsageSample)>,
+    current: Option<CurrentStep>,
 }
 
 /// The step that has not ended yet.
 #[derive(Debug)]
-struct Current {
+struct CurrentStep {
     began_s: u32,
     sums: [u64; 7],
     count: u64,
 }
 
-impl Default for History {
+impl Default for UsageHistory {
     fn default() -> Self {
-        let ring = |(step_s, most)| Ring {
+        let ring = |(step_s, capacity)| Ring {
             step_s,
-            most,
+            capacity,
             steps: VecDeque::new(),
             current: None,
         };
@@ -47,11 +47,11 @@ impl Default for History {
     }
 }
 
-impl History {
-    pub fn note(&mut self, now_s: u64, usage: Usage) {
+impl UsageHistory {
+    pub fn record(&mut self, now_s: u64, usage: UsageSample) {
         let now_s = u32::try_from(now_s).unwrap_or(u32::MAX);
         for ring in &mut self.rings {
-            ring.note(now_s, usage);
+            ring.record(now_s, usage);
         }
     }
 
@@ -74,10 +74,10 @@ impl History {
 }
 
 impl Ring {
-    fn note(&mut self, now_s: u32, usage: Usage) {
+    fn record(&mut self, now_s: u32, usage: UsageSample) {
         let began_s = now_s - now_s % self.step_s;
         if let Some(ended) = self.current.take_if(|current| current.began_s != began_s) {
-            if self.steps.len() == self.most {
+            if self.steps.len() == self.capacity {
                 self.steps.pop_front();
             }
             let average = ended
@@ -85,7 +85,7 @@ impl Ring {
                 .map(|sum| u32::try_from(sum / ended.count).unwrap_or(u32::MAX));
             self.steps.push_back((ended.began_s, average));
         }
-        let current = self.current.get_or_insert(Current {
+        let current = self.current.get_or_insert(CurrentStep {
             began_s,
             sums: [0; 7],
             count: 0,
@@ -97,7 +97,7 @@ impl Ring {
     }
 }
 
-pub fn period(began_s: u32, seconds: u32, usage: &Usage, now_s: u64) -> Period {
+pub fn period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) -> Period {
     let [cpu, memory, disk, received, sent, read, written] = *usage;
     Period {
         age_s: now_s.saturating_sub(u64::from(began_s) + u64::from(seconds)),
@@ -113,21 +113,21 @@ pub fn period(began_s: u32, seconds: u32, usage: &Usage, now_s: u64) -> Period {
 }
 
 /// What a report says, compared with the one before it.
-pub fn usage(report: &Report, before: Option<(&Report, Duration)>, outside: Outside) -> Usage {
+pub fn usage(report: &Report, before: Option<(&Report, Duration)>, process: ProcessUsage) -> UsageSample {
     let permille = |part: u64, whole: u64| {
         let permille = part.saturating_mul(1000).checked_div(whole).unwrap_or(0);
         permille.min(1000) as u32
     };
     let per_second = |counter: fn(&NetworkCard) -> u64| {
-        let Some((before, passed)) = before else { return 0 };
+        let Some((before, elapsed)) = before else { return 0 };
         let total = |report: &Report| {
             let counters = report.network_cards.iter().map(counter);
             counters.fold(0_u64, u64::saturating_add)
         };
         // The counters begin at 0 again when the guest boots.
         let bytes = total(report).saturating_sub(total(before));
-        let passed_ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);
-        u32::try_from(bytes.saturating_mul(1000) / passed_ms).unwrap_or(u32::MAX)
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
+        u32::try_from(bytes.saturating_mul(1000) / elapsed_ms).unwrap_or(u32::MAX)
     };
     let disks = report.file_systems.iter();
     let fullest = disks.map(|disk| permille(disk.used_kb, disk.size_kb)).max();
@@ -137,19 +137,19 @@ pub fn usage(report: &Report, before: Option<(&Report, Duration)>, outside: Outs
         fullest.unwrap_or(0),
         per_second(|card| card.received_bytes),
         per_second(|card| card.sent_bytes),
-        outside.read_bytes_per_s,
-        outside.written_bytes_per_s,
+        process.read_bytes_per_s,
+        process.written_bytes_per_s,
     ]
 }
 
 /// What is known of a guest that reports nothing.
-pub fn usage_from(outside: Outside) -> Usage {
-    let Outside {
+pub fn usage_from_process(process: ProcessUsage) -> UsageSample {
+    let ProcessUsage {
         cpu_permille,
         memory_permille,
         read_bytes_per_s,
         written_bytes_per_s,
-    } = outside;
+    } = process;
     [
         cpu_permille,
         memory_permille,
@@ -170,12 +170,12 @@ mod tests {
     #[test]
     fn a_month_is_kept_in_steps_that_grow_and_do_not_overlap() {
         const MONTH_S: u64 = 31 * 24 * 3600;
-        let mut history = History::default();
+        let mut history = UsageHistory::default();
         for now_s in (0..=MONTH_S).step_by(10) {
-            history.note(now_s, [100, 200, 300, 4, 5, 6, 7]);
+            history.record(now_s, [100, 200, 300, 4, 5, 6, 7]);
         }
         let periods = history.periods(MONTH_S);
-        assert!(periods.len() <= STEPS.iter().map(|(_, most)| most).sum::<usize>());
+        assert!(periods.len() <= STEPS.iter().map(|(_, capacity)| capacity).sum::<usize>());
         assert!(
             periods
                 .iter()
@@ -191,9 +191,9 @@ mod tests {
 
     #[test]
     fn a_step_is_the_average_of_its_reports() {
-        let mut history = History::default();
+        let mut history = UsageHistory::default();
         for (now_s, cpu) in [(10, 100), (19, 300), (20, 900)] {
-            history.note(now_s, [cpu, 0, 0, 0, 0, 0, 0]);
+            history.record(now_s, [cpu, 0, 0, 0, 0, 0, 0]);
         }
         let periods = history.periods(25);
         assert_eq!(periods.len(), 1);
@@ -223,7 +223,7 @@ mod tests {
             let before = before.map(report);
             let before = before.as_ref().map(|before| (before, Duration::from_secs(10)));
             assert_eq!(
-                usage(&report(5000), before, Outside::default()),
+                usage(&report(5000), before, ProcessUsage::default()),
                 [1000, 250, 900, expected, 0, 0, 0]
             );
         };

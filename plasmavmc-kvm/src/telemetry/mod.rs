@@ -21,38 +21,38 @@ use plasmavmc_agent::frame::Decoder;
 use plasmavmc_agent::message::{self, Report};
 use tokio::sync::oneshot;
 
-use crate::channel::{Channel, ChannelOptions, ChannelSender, Incoming, SocketError, SocketOwner};
-use history::{History, Usage, period, usage, usage_from};
-pub use process::Counters;
-use process::Outside;
-use session::{Heard, Session};
+use crate::channel::{Channel, ChannelEvent, ChannelOptions, ChannelSender, SocketError, SocketOwner};
+use history::{UsageHistory, UsageSample, period, usage, usage_from_process};
+pub use process::ProcessCounters;
+use process::ProcessUsage;
+use session::{GuestMessage, TelemetrySession};
 
 /// One read of the channel. What a guest sends beyond it is dropped.
 const INBOX_BYTES: usize = 64 * 1024;
 /// Between two reads, so that a guest that floods its port costs its host little.
-const PAUSE: Duration = Duration::from_millis(250);
+const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a guest may take to read a ping.
-const SEND_WITHIN: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A guest whose last report is older has stopped reporting.
-const SILENT_AFTER: Duration = Duration::from_secs(30);
-const LONGEST_VERSION: usize = 32;
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_VERSION_BYTES: usize = 32;
 
 /// What is known of a guest. The task that listens to it ends when this is dropped.
 #[derive(Debug)]
 pub struct Telemetry {
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<TelemetryState>>,
     _alive: oneshot::Sender<()>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct TelemetryState {
     since: Instant,
     version: String,
     latest: Option<(Instant, Report)>,
-    history: History,
-    counters: Option<(Instant, Counters)>,
-    outside: Outside,
-    current: Option<Usage>,
+    history: UsageHistory,
+    counters: Option<(Instant, ProcessCounters)>,
+    process: ProcessUsage,
+    current: Option<UsageSample>,
 }
 
 impl Telemetry {
@@ -60,63 +60,65 @@ impl Telemetry {
     pub fn listen(path: &Path, vm: &str, owner: Option<SocketOwner>) -> Result<Self, SocketError> {
         let inbox_bytes = INBOX_BYTES;
         let channel = Channel::listen(path, ChannelOptions { inbox_bytes, owner })?;
-        let known = Arc::new(Mutex::new(Known {
+        let state = Arc::new(Mutex::new(TelemetryState {
             since: Instant::now(),
             version: String::new(),
             latest: None,
-            history: History::default(),
+            history: UsageHistory::default(),
             counters: None,
-            outside: Outside::default(),
+            process: ProcessUsage::default(),
             current: None,
         }));
         let (alive, released) = oneshot::channel();
-        let listener = Listener {
+        let listener = TelemetryTask {
             vm: vm.to_owned(),
             sender: channel.sender(),
-            session: Session::new(rand::random()),
+            session: TelemetrySession::new(rand::random()),
             decoder: Decoder::default(),
-            known: Arc::clone(&known),
+            state: Arc::clone(&state),
         };
         tokio::spawn(listener.run(channel, released));
-        Ok(Self { known, _alive: alive })
+        Ok(Self { state, _alive: alive })
     }
 
     /// Notes what the QEMU of this guest has used since the last call.
     pub fn sample(&self, pid: i32, vcpus: u32, memory_mb: u64) {
-        let Some(counters) = Counters::of(pid) else { return };
-        let (mut known, now) = (self.known.lock(), Instant::now());
-        let Some((at, before)) = known.counters.replace((now, counters)) else {
+        let Some(counters) = ProcessCounters::read(pid) else {
             return;
         };
-        known.outside = counters.since(before, now - at, vcpus, memory_mb);
-        if known.latest.as_ref().is_none_or(|(at, _)| now - *at > SILENT_AFTER) {
-            let used = usage_from(known.outside);
-            known.note(used);
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let Some((at, before)) = state.counters.replace((now, counters)) else {
+            return;
+        };
+        state.process = counters.since(before, now - at, vcpus, memory_mb);
+        if state.latest.as_ref().is_none_or(|(at, _)| now - *at > REPORT_TIMEOUT) {
+            let used = usage_from_process(state.process);
+            state.record_usage(used);
         }
     }
 
     /// The latest report; `None` if there was none.
     pub fn latest(&self) -> Option<message::Telemetry> {
-        Some(self.current()).filter(|shown| shown.latest.is_some())
+        Some(self.current()).filter(|telemetry| telemetry.latest.is_some())
     }
 
     /// What is known of the last seconds, with or without a report.
     pub fn current(&self) -> message::Telemetry {
-        self.known.lock().shown()
+        self.state.lock().to_message()
     }
 
     /// The same, with the averages of the last month.
     pub fn with_history(&self) -> message::Telemetry {
-        let known = self.known.lock();
+        let state = self.state.lock();
         message::Telemetry {
-            history: known.history.periods(known.since.elapsed().as_secs()),
-            ..known.shown()
+            history: state.history.periods(state.since.elapsed().as_secs()),
+            ..state.to_message()
         }
     }
 }
 
-impl Known {
-    fn shown(&self) -> message::Telemetry {
+impl TelemetryState {
+    fn to_message(&self) -> message::Telemetry {
         let age = self.latest.as_ref().map(|(at, _)| at.elapsed()).unwrap_or_default();
         message::Telemetry {
             latest: self.latest.as_ref().map(|(_, report)| report.clone()),
@@ -127,29 +129,29 @@ impl Known {
         }
     }
 
-    fn note(&mut self, used: Usage) {
-        self.history.note(self.since.elapsed().as_secs(), used);
+    fn record_usage(&mut self, used: UsageSample) {
+        self.history.record(self.since.elapsed().as_secs(), used);
         self.current = Some(used);
     }
 
-    fn learn(&mut self, report: Report) {
-        let report = message::bounded(report);
+    fn record_report(&mut self, report: Report) {
+        let report = message::truncate_report(report);
         let now = Instant::now();
         let before = self.latest.as_ref().map(|(at, report)| (report, now - *at));
-        self.note(usage(&report, before, self.outside));
+        self.record_usage(usage(&report, before, self.process));
         self.latest = Some((now, report));
     }
 }
 
-struct Listener {
+struct TelemetryTask {
     vm: String,
     sender: ChannelSender,
-    session: Session,
+    session: TelemetrySession,
     decoder: Decoder,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<TelemetryState>>,
 }
 
-impl Listener {
+impl TelemetryTask {
     async fn run(mut self, mut channel: Channel, mut released: oneshot::Receiver<()>) {
         loop {
             let incoming = tokio::select! {
@@ -157,44 +159,44 @@ impl Listener {
                 incoming = channel.receive() => incoming,
             };
             let (has_to_ping, pause) = match incoming {
-                Some(Incoming::Connected) => {
-                    self.session = Session::new(rand::random());
+                Some(ChannelEvent::Connected) => {
+                    self.session = TelemetrySession::new(rand::random());
                     (true, Duration::ZERO)
                 }
-                Some(Incoming::Data(bytes)) => (self.hear(&bytes), PAUSE),
-                Some(Incoming::Lost { .. } | Incoming::Disconnected) => continue,
+                Some(ChannelEvent::Data(bytes)) => (self.receive(&bytes), READ_INTERVAL),
+                Some(ChannelEvent::Lost { .. } | ChannelEvent::Disconnected) => continue,
                 None => break,
             };
             tokio::select! {
                 _ = &mut released => break,
-                () = self.answer(has_to_ping, pause) => {}
+                () = self.ping_and_wait(has_to_ping, pause) => {}
             }
         }
         channel.close().await;
     }
 
     /// Returns whether the agent has to be asked who it is.
-    fn hear(&mut self, bytes: &[u8]) -> bool {
+    fn receive(&mut self, bytes: &[u8]) -> bool {
         self.decoder.push(bytes);
         let mut has_to_ping = false;
         for payload in self.decoder.by_ref() {
             match self.session.hear(&payload) {
-                Heard::Hello(hello) => {
+                GuestMessage::Hello(hello) => {
                     tracing::debug!(vm = self.vm, ?hello, "plasmavmc-agent connected");
-                    let version = Some(hello.version).filter(|version| version.len() <= LONGEST_VERSION);
-                    self.known.lock().version = version.unwrap_or_default();
+                    let version = Some(hello.version).filter(|version| version.len() <= MAX_VERSION_BYTES);
+                    self.state.lock().version = version.unwrap_or_default();
                     has_to_ping = false;
                 }
-                Heard::Report(report) => self.known.lock().learn(report),
-                Heard::Stranger => has_to_ping = true,
-                Heard::Nothing => {}
+                GuestMessage::Report(report) => self.state.lock().record_report(report),
+                GuestMessage::UnknownSession => has_to_ping = true,
+                GuestMessage::Ignored => {}
             }
         }
         has_to_ping
     }
 
-    async fn answer(&self, has_to_ping: bool, pause: Duration) {
-        if has_to_ping && let Err(error) = self.sender.send(self.session.ping(), SEND_WITHIN).await {
+    async fn ping_and_wait(&self, has_to_ping: bool, pause: Duration) {
+        if has_to_ping && let Err(error) = self.sender.send(self.session.ping(), SEND_TIMEOUT).await {
             // A guest without the agent does not read.
             tracing::debug!(vm = self.vm, %error, "failed to send a request to plasmavmc-agent");
         }

@@ -4,31 +4,31 @@ use plasmavmc_agent::frame;
 use plasmavmc_agent::message::{Hello, Ping, Report, ToGuest, ToHost, to_guest, to_host};
 use prost::Message;
 
-const REPORT_EVERY_MS: u32 = 10_000;
+const REPORT_INTERVAL_MS: u32 = 10_000;
 
 /// One connection of QEMU.
 #[derive(Debug)]
-pub struct Session {
+pub struct TelemetrySession {
     /// Never 0: an agent that was not asked says 0.
     number: u64,
-    is_answered: bool,
+    is_established: bool,
 }
 
 #[derive(Debug, PartialEq)]
-pub enum Heard {
+pub enum GuestMessage {
     Hello(Hello),
     Report(Report),
     /// An agent that does not know the session: it has just started.
-    Stranger,
+    UnknownSession,
     /// A message of a later version, or none at all.
-    Nothing,
+    Ignored,
 }
 
-impl Session {
+impl TelemetrySession {
     pub fn new(number: u64) -> Self {
         Self {
             number: number.max(1),
-            is_answered: false,
+            is_established: false,
         }
     }
 
@@ -36,7 +36,7 @@ impl Session {
     pub fn ping(&self) -> Vec<u8> {
         let ping = Ping {
             session: self.number,
-            report_every_ms: REPORT_EVERY_MS,
+            report_every_ms: REPORT_INTERVAL_MS,
         };
         let message = ToGuest {
             message: Some(to_guest::Message::Ping(ping)),
@@ -44,20 +44,20 @@ impl Session {
         frame::encode(&message.encode_to_vec()).expect("a ping has some 20 bytes")
     }
 
-    pub fn hear(&mut self, payload: &[u8]) -> Heard {
-        let message = ToHost::decode(payload).ok().and_then(|told| told.message);
+    pub fn hear(&mut self, payload: &[u8]) -> GuestMessage {
+        let message = ToHost::decode(payload).ok().and_then(|decoded| decoded.message);
         match message {
             Some(to_host::Message::Hello(hello)) => {
-                self.is_answered = hello.session == self.number;
-                if self.is_answered {
-                    Heard::Hello(hello)
+                self.is_established = hello.session == self.number;
+                if self.is_established {
+                    GuestMessage::Hello(hello)
                 } else {
-                    Heard::Stranger
+                    GuestMessage::UnknownSession
                 }
             }
-            Some(to_host::Message::Report(report)) if self.is_answered => Heard::Report(report),
-            Some(to_host::Message::Report(_)) => Heard::Stranger,
-            None => Heard::Nothing,
+            Some(to_host::Message::Report(report)) if self.is_established => GuestMessage::Report(report),
+            Some(to_host::Message::Report(_)) => GuestMessage::UnknownSession,
+            None => GuestMessage::Ignored,
         }
     }
 }
@@ -72,34 +72,38 @@ mod tests {
 
     #[test]
     fn reports_count_from_the_answer_on_until_another_agent_speaks() {
-        let mut session = Session::new(7);
+        let mut session = TelemetrySession::new(7);
         let hello = |session| Hello {
             session,
             ..Hello::default()
         };
         let report = payload(to_host::Message::Report(Report::default()));
-        assert_eq!(session.hear(&report), Heard::Stranger);
+        assert_eq!(session.hear(&report), GuestMessage::UnknownSession);
         assert_eq!(
             session.hear(&payload(to_host::Message::Hello(hello(0)))),
-            Heard::Stranger
+            GuestMessage::UnknownSession
         );
         assert_eq!(
             session.hear(&payload(to_host::Message::Hello(hello(7)))),
-            Heard::Hello(hello(7))
+            GuestMessage::Hello(hello(7))
         );
-        assert_eq!(session.hear(&report), Heard::Report(Report::default()));
+        assert_eq!(session.hear(&report), GuestMessage::Report(Report::default()));
         assert_eq!(
             session.hear(&payload(to_host::Message::Hello(hello(0)))),
-            Heard::Stranger
+            GuestMessage::UnknownSession
         );
-        assert_eq!(session.hear(&report), Heard::Stranger);
+        assert_eq!(session.hear(&report), GuestMessage::UnknownSession);
     }
 
     #[test]
     fn what_is_unknown_is_ignored() {
         // Field 9, which no version has yet, and bytes that are no message.
         for payload in [&b"\x4a\x01x"[..], b"", b"\xff\xff"] {
-            assert_eq!(Session::new(7).hear(payload), Heard::Nothing, "{payload:?}");
+            assert_eq!(
+                TelemetrySession::new(7).hear(payload),
+                GuestMessage::Ignored,
+                "{payload:?}"
+            );
         }
     }
 }

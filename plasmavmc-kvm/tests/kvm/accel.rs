@@ -4,15 +4,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::accel::{
-    AccelError, Accelerator, DEADLINE, Outcome, Question, TrialError, Wanted, probe, trial_with,
+    AccelError, AccelSetting, Accelerator, KvmProbeOutcome, ProbeTarget, TRIAL_TIMEOUT, TrialError, probe, run_trial,
 };
 
 const QEMU: &str = "qemu-system-x86_64";
 /// Above the deadline: starting and collecting a process on a loaded machine.
 const SLACK: Duration = Duration::from_secs(1);
 
-fn question<'a>(machine: &'a str, cpu: &'a str) -> Question<'a> {
-    Question {
+fn question<'a>(machine: &'a str, cpu: &'a str) -> ProbeTarget<'a> {
+    ProbeTarget {
         program: Path::new(QEMU),
         machine,
         cpu,
@@ -23,16 +23,16 @@ fn question<'a>(machine: &'a str, cpu: &'a str) -> Question<'a> {
 async fn the_trial_guest_comes_through_on_every_board_and_cpu_without_kvm() {
     for machine in ["q35", "pc"] {
         for cpu in ["max", "qemu64"] {
-            let outcome = trial_with(Accelerator::Tcg, question(machine, cpu)).await.unwrap();
-            assert_eq!(outcome, Outcome::Ran, "{machine} {cpu}");
+            let outcome = run_trial(Accelerator::Tcg, question(machine, cpu)).await.unwrap();
+            assert_eq!(outcome, KvmProbeOutcome::Ran, "{machine} {cpu}");
         }
     }
 }
 
 #[tokio::test]
 async fn a_cpu_without_64_bit_mode_does_not_pass() {
-    let outcome = trial_with(Accelerator::Tcg, question("pc", "qemu32")).await.unwrap();
-    assert_eq!(outcome, Outcome::Reset);
+    let outcome = run_trial(Accelerator::Tcg, question("pc", "qemu32")).await.unwrap();
+    assert_eq!(outcome, KvmProbeOutcome::Reset);
 }
 
 #[tokio::test]
@@ -40,21 +40,25 @@ async fn auto_ends_in_time_with_a_reason_and_remembers_it() {
     let directory = tempfile::tempdir().unwrap();
     let memory = directory.path().join("accel.json");
     let begun = Instant::now();
-    let first = probe(Wanted::Auto, question("q35", "max"), &memory).await.unwrap();
-    assert!(begun.elapsed() < DEADLINE + SLACK, "{:?}", begun.elapsed());
-    assert!(!first.remembered);
-    println!("{} after {:?}: {}", first.accelerator, first.took, first.reason);
+    let first = probe(AccelSetting::Auto, question("q35", "max"), &memory)
+        .await
+        .unwrap();
+    assert!(begun.elapsed() < TRIAL_TIMEOUT + SLACK, "{:?}", begun.elapsed());
+    assert!(!first.is_cached);
+    println!("{} after {:?}: {}", first.accelerator, first.duration, first.reason);
     assert!(
         first.reason.contains("KVM") || first.reason.contains("/dev/kvm"),
         "{}",
         first.reason
     );
 
-    let second = probe(Wanted::Auto, question("q35", "max"), &memory).await.unwrap();
+    let second = probe(AccelSetting::Auto, question("q35", "max"), &memory)
+        .await
+        .unwrap();
     assert_eq!((second.accelerator, &second.reason), (first.accelerator, &first.reason));
     if memory.exists() {
-        assert!(second.remembered);
-        assert!(second.took < Duration::from_millis(100), "{:?}", second.took);
+        assert!(second.is_cached);
+        assert!(second.duration < Duration::from_millis(100), "{:?}", second.duration);
     }
 }
 
@@ -62,8 +66,10 @@ async fn auto_ends_in_time_with_a_reason_and_remembers_it() {
 async fn insisting_on_kvm_agrees_with_auto() {
     let directory = tempfile::tempdir().unwrap();
     let memory = directory.path().join("accel.json");
-    let auto = probe(Wanted::Auto, question("q35", "max"), &memory).await.unwrap();
-    match probe(Wanted::Kvm, question("q35", "max"), &memory).await {
+    let auto = probe(AccelSetting::Auto, question("q35", "max"), &memory)
+        .await
+        .unwrap();
+    match probe(AccelSetting::Kvm, question("q35", "max"), &memory).await {
         Ok(verdict) => assert_eq!(verdict.accelerator, auto.accelerator),
         Err(AccelError::Refused(refusal)) => {
             assert_eq!(auto.accelerator, Accelerator::Tcg);
@@ -75,26 +81,26 @@ async fn insisting_on_kvm_agrees_with_auto() {
 
 #[tokio::test]
 async fn what_qemu_refuses_is_told_in_its_own_words() {
-    let outcome = trial_with(Accelerator::Tcg, question("q35", "no-such-cpu"))
+    let outcome = run_trial(Accelerator::Tcg, question("q35", "no-such-cpu"))
         .await
         .unwrap();
     assert!(
-        matches!(&outcome, Outcome::QemuEnded { how, said } if how == "status 1" && said.contains("no-such-cpu")),
+        matches!(&outcome, KvmProbeOutcome::QemuEnded { how, said } if how == "status 1" && said.contains("no-such-cpu")),
         "{outcome:?}"
     );
 }
 
 #[tokio::test]
 async fn tcg_is_given_without_starting_anything() {
-    let nowhere = Question {
+    let nowhere = ProbeTarget {
         program: Path::new("/nonexistent/qemu"),
         ..question("q35", "max")
     };
-    let verdict = probe(Wanted::Tcg, nowhere, Path::new("/nonexistent/accel.json"))
+    let verdict = probe(AccelSetting::Tcg, nowhere, Path::new("/nonexistent/accel.json"))
         .await
         .unwrap();
     assert_eq!(verdict.accelerator, Accelerator::Tcg);
-    let missing = trial_with(Accelerator::Tcg, nowhere).await;
+    let missing = run_trial(Accelerator::Tcg, nowhere).await;
     assert!(matches!(missing, Err(TrialError::Start { .. })), "{missing:?}");
 }
 
@@ -105,20 +111,20 @@ async fn the_start_of_qemu_does_not_count_against_the_guest() {
     let (slow, usual) = (directory.path().join("qemu"), question("q35", "max"));
     let script = format!(
         "#!/bin/sh\nsleep {}\nexec {} \"$@\"\n",
-        DEADLINE.as_secs() + 1,
+        TRIAL_TIMEOUT.as_secs() + 1,
         usual.program.display()
     );
     std::fs::write(&slow, script).unwrap();
     std::fs::set_permissions(&slow, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let outcome = trial_with(
+    let outcome = run_trial(
         Accelerator::Tcg,
-        Question {
+        ProbeTarget {
             program: &slow,
             ..usual
         },
     )
     .await;
-    assert_eq!(outcome.unwrap(), Outcome::Ran);
+    assert_eq!(outcome.unwrap(), KvmProbeOutcome::Ran);
 }
 
 #[tokio::test]
@@ -127,6 +133,6 @@ async fn a_host_where_kvm_has_worked_never_emulates_unasked() {
     let memory = directory.path().join("accel.json");
     std::fs::write(memory.with_extension("kvm-has-worked"), "").unwrap();
     // No accelerator passes with this CPU.
-    let failed = probe(Wanted::Auto, question("pc", "qemu32"), &memory).await;
-    assert!(matches!(failed, Err(AccelError::Lost(_))), "{failed:?}");
+    let failed = probe(AccelSetting::Auto, question("pc", "qemu32"), &memory).await;
+    assert!(matches!(failed, Err(AccelError::KvmStoppedWorking(_))), "{failed:?}");
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_kvm::channel::{Channel, ChannelOptions, Console, Incoming, SendError, Watched};
+use plasmavmc_kvm::channel::{Channel, ChannelEvent, ChannelOptions, Console, ConsoleChunk, SendError};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -45,7 +45,7 @@ impl Scene {
         stream
     }
 
-    async fn next(&mut self) -> Incoming {
+    async fn next(&mut self) -> ChannelEvent {
         tokio::time::timeout(SOON, self.channel.receive())
             .await
             .unwrap()
@@ -53,8 +53,8 @@ impl Scene {
     }
 }
 
-fn data(text: &str) -> Incoming {
-    Incoming::Data(text.as_bytes().to_vec())
+fn data(text: &str) -> ChannelEvent {
+    ChannelEvent::Data(text.as_bytes().to_vec())
 }
 
 #[tokio::test]
@@ -65,10 +65,10 @@ async fn the_newest_connection_wins_and_the_last_words_of_the_old_one_are_heard(
     let mut new = scene.connect().await;
     new.write_all(b"first words").await.unwrap();
     for expected in [
-        Incoming::Connected,
+        ChannelEvent::Connected,
         data("last words"),
-        Incoming::Disconnected,
-        Incoming::Connected,
+        ChannelEvent::Disconnected,
+        ChannelEvent::Connected,
         data("first words"),
     ] {
         assert_eq!(scene.next().await, expected);
@@ -95,7 +95,7 @@ async fn nothing_is_kept_for_a_session_that_is_still_to_come() {
         .await
         .unwrap_err();
     assert!(
-        matches!(error, SendError::NotConnected { .. }) && !error.was_begun(),
+        matches!(error, SendError::NotConnected { .. }) && !error.is_partially_sent(),
         "{error}"
     );
     let mut peer = scene.connect().await;
@@ -118,7 +118,7 @@ async fn a_peer_that_does_not_read_costs_deadlines_and_no_frame_is_torn() {
     );
     let error = sender.send(b"taken back".to_vec(), SHORT).await.unwrap_err();
     assert!(
-        matches!(error, SendError::NotSent { .. }) && !error.was_begun(),
+        matches!(error, SendError::NotSent { .. }) && !error.is_partially_sent(),
         "{error}"
     );
 
@@ -141,10 +141,10 @@ async fn a_consumer_that_pauses_never_stops_the_peer() {
     let (mut kept, mut lost) = (0, 0);
     loop {
         match scene.next().await {
-            Incoming::Data(bytes) => kept += bytes.len(),
-            Incoming::Lost { bytes } => lost += bytes,
-            Incoming::Connected => {}
-            Incoming::Disconnected => break,
+            ChannelEvent::Data(bytes) => kept += bytes.len(),
+            ChannelEvent::Lost { bytes } => lost += bytes,
+            ChannelEvent::Connected => {}
+            ChannelEvent::Disconnected => break,
         }
     }
     assert_eq!(kept as u64 + lost, SENT as u64);
@@ -162,7 +162,7 @@ async fn a_thousand_connections_leave_no_descriptor() {
         let mut peer = scene.connect().await;
         peer.write_all(b"half a fra").await.unwrap();
         drop(peer);
-        while scene.next().await != Incoming::Disconnected {}
+        while scene.next().await != ChannelEvent::Disconnected {}
     }
     let socket = scene.path();
     // Other tests of this process open descriptors, too; a thousand would stand out.
@@ -212,7 +212,7 @@ async fn a_console_that_was_anothers_begins_with_what_it_showed_there() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("console.sock");
     let channel = Channel::listen(&path, ChannelOptions::default()).unwrap();
-    let console = Console::attach_after(channel, 1000, Box::new(|| b"SeaBIOS\n".to_vec()));
+    let console = Console::reattach(channel, 1000, Box::new(|| b"SeaBIOS\n".to_vec()));
     let mut early = console.watch();
     for text in ["login: ", "again: "] {
         let mut peer = UnixStream::connect(&path).await.unwrap();
@@ -238,17 +238,17 @@ async fn a_slow_watcher_is_told_what_it_missed_and_slows_nobody() {
         peer.write_all(&[b'x'; 100]).await.unwrap();
         seen(&mut quick, 100).await;
     }
-    assert_eq!(slow.next().await, Some(Watched::Missed { bytes: 4000 }));
-    assert_eq!(slow.next().await, Some(Watched::Bytes(vec![b'x'; 1000])));
+    assert_eq!(slow.next().await, Some(ConsoleChunk::Missed { bytes: 4000 }));
+    assert_eq!(slow.next().await, Some(ConsoleChunk::Bytes(vec![b'x'; 1000])));
     assert_eq!(console.scrollback().len(), 1000);
 }
 
 /// So many bytes, however they are cut.
-async fn seen(watcher: &mut plasmavmc_kvm::channel::Watcher, count: usize) -> String {
+async fn seen(watcher: &mut plasmavmc_kvm::channel::ConsoleWatcher, count: usize) -> String {
     let mut all = String::new();
     while all.len() < count {
         match tokio::time::timeout(SOON, watcher.next()).await.unwrap() {
-            Some(Watched::Bytes(bytes)) => all.push_str(std::str::from_utf8(&bytes).unwrap()),
+            Some(ConsoleChunk::Bytes(bytes)) => all.push_str(std::str::from_utf8(&bytes).unwrap()),
             other => panic!("{other:?}"),
         }
     }

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use plasmavmc_guard::wire::socket::{Received, SOCKET_NAME, receive};
-use plasmavmc_guard::wire::{ExitReason, Key};
-use plasmavmc_kvm::argv::{Accelerator, HostFacts, Placed, UefiFirmwares};
+use plasmavmc_guard::wire::socket::{ReceiveOutcome, SOCKET_NAME, receive};
+use plasmavmc_guard::wire::{ChildKey, ExitReason};
+use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares, VmResources};
 use plasmavmc_kvm::guard_client::{GuardClient, GuardClientError};
-use plasmavmc_kvm::machine::{Host, MachineError, StartPlan, launch};
+use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, launch};
 use plasmavmc_kvm::qemu::Qemu;
 use plasmavmc_types::{AttemptId, VmId, VmName, VmSpec, VmSpecFields};
 use rustix::fs::{Mode, OFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use uuid::Uuid;
 
-fn key() -> Key {
-    Key {
+fn key() -> ChildKey {
+    ChildKey {
         vm: VmId::from_uuid(Uuid::new_v4()),
         attempt: AttemptId::from_uuid(Uuid::new_v4()),
     }
@@ -70,8 +70,8 @@ async fn an_end_that_nobody_can_tell_of_is_unknown_in_time() {
     .await;
 }
 
-async fn host(directory: &Path) -> Arc<Host> {
-    Arc::new(Host {
+async fn host(directory: &Path) -> Arc<Hypervisor> {
+    Arc::new(Hypervisor {
         vms: directory.join("vms"),
         guard_client: GuardClient::new(directory.to_owned(), program(directory, "echo no guard >&2; exit 1")),
         qemu: Qemu::find(None).await.unwrap(),
@@ -80,19 +80,19 @@ async fn host(directory: &Path) -> Arc<Host> {
     })
 }
 
-fn plan(host: &Host) -> StartPlan {
+fn plan(host: &Hypervisor) -> StartPlan {
     let fields = VmSpecFields::new(VmName::new("unclear").unwrap(), 1, 16);
     StartPlan {
         id: key().vm,
         attempt: key().attempt,
         spec: VmSpec::new(fields).unwrap(),
-        facts: HostFacts {
+        capabilities: QemuCapabilities {
             qemu: host.qemu.version(),
             accelerator: Accelerator::Tcg,
             cpu_model: None,
             uefi: UefiFirmwares::default(),
         },
-        placed: Placed::default(),
+        resources: VmResources::default(),
         taps: Default::default(),
         seed: None,
         tpm: None,
@@ -114,7 +114,7 @@ async fn a_start_that_reached_a_guard_is_not_called_undone_when_the_guard_is_gon
             let client = rustix::net::accept(&guard).unwrap();
             let mut polled = [rustix::event::PollFd::new(&client, rustix::event::PollFlags::IN)];
             rustix::event::poll(&mut polled, None).unwrap();
-            let Received::Packet { descriptors, .. } = receive(&client).unwrap() else {
+            let ReceiveOutcome::Packet { descriptors, .. } = receive(&client).unwrap() else {
                 panic!("no order");
             };
             std::fs::remove_file(socket).unwrap();
@@ -125,7 +125,7 @@ async fn a_start_that_reached_a_guard_is_not_called_undone_when_the_guard_is_gon
     let started = guard.join().unwrap();
     assert_eq!(started.len(), 1);
     assert!(
-        matches!(error, MachineError::GuardClient(GuardClientError::Unknown(_))),
+        matches!(error, MachineError::GuardClient(GuardClientError::OutcomeUnknown(_))),
         "{error:?}"
     );
     assert!(

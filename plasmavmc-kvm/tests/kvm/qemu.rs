@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use plasmavmc_kvm::qmp::{ConnectError, Connection, connect};
+use plasmavmc_kvm::qmp::{ConnectError, QmpConnection, connect};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -75,7 +75,7 @@ impl Qemu {
     }
 
     /// Connects as soon as the socket is there.
-    pub async fn connect(&self) -> Connection {
+    pub async fn connect(&self) -> QmpConnection {
         let start = Instant::now();
         loop {
             match connect(&self.monitor(), SOON).await {

@@ -4,8 +4,8 @@
 //! The bridge gets the hardware address, the addresses and the routes of the card, so connections of the host go on.
 //! Must never happen: a change is made whose undoing is not known before.
 
-mod choice;
-mod stored;
+mod boot_config;
+mod card_selection;
 
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -15,30 +15,30 @@ use serde::Deserialize;
 use crate::NetError;
 use crate::program::IP;
 
-pub use choice::{CardError, card_for_bridge, gateway_through};
-pub use stored::{FileChange, Keeper, Stored};
+pub use boot_config::{BootConfig, FileChange, NetworkConfigurator};
+pub use card_selection::{CardError, card_for_bridge, gateway_through};
 
 /// The bridge that VMs in the network `lan` are connected to.
 pub const LAN_BRIDGE: &str = "br0";
 /// The port for packets that nobody reads.
-const DISCARD: u16 = 9;
+const DISCARD_PORT: u16 = 9;
 const IN_USE: &str = "Device or resource busy";
 
 /// The commands for `ip -batch` that make a change, and those that undo it, however much of it was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct BridgeChange {
     pub commands: String,
     pub undo: String,
 }
 
 /// The addresses and routes of a link, as they were found.
 #[derive(Debug, Clone)]
-pub struct Settled {
+pub struct LinkConfig {
     pub mac: String,
     /// The number of the link.
     pub index: u32,
     /// An address came by DHCP, and ends unless somebody renews it.
-    pub is_leased: bool,
+    pub uses_dhcp: bool,
     addresses: Vec<String>,
     routes: Vec<String>,
 }
@@ -100,21 +100,21 @@ impl LinkAddress {
     }
 }
 
-impl Settled {
-    pub async fn look(link: &str) -> Result<Self, NetError> {
-        let found: Vec<Link> = IP.read(&["-json", "address", "show", "dev", link]).await?;
+impl LinkConfig {
+    pub async fn read(link: &str) -> Result<Self, NetError> {
+        let found: Vec<Link> = IP.read_json(&["-json", "address", "show", "dev", link]).await?;
         let mut routes = String::new();
         for family in ["-4", "-6"] {
             routes += &IP.run(&[family, "route", "show", "dev", link], "").await?;
         }
         let found = found.first().ok_or_else(|| NetError::Failed {
             program: "ip",
-            complaint: format!("interface {link} not found"),
+            message: format!("interface {link} not found"),
         })?;
-        Ok(Self::of(found, &routes))
+        Ok(Self::from_link(found, &routes))
     }
 
-    fn of(link: &Link, routes: &str) -> Self {
+    fn from_link(link: &Link, routes: &str) -> Self {
         let lasting = |address: &&LinkAddress| address.scope == "global" && !address.temporary;
         let addresses = link.addresses.iter().filter(lasting);
         // The kernel makes its own routes from the addresses, and those of "ra" when a router announces itself.
@@ -128,7 +128,7 @@ impl Settled {
         Self {
             mac: link.mac.clone(),
             index: link.index,
-            is_leased: addresses
+            uses_dhcp: addresses
                 .clone()
                 .any(|address| address.dynamic && address.local.is_ipv4()),
             addresses: addresses.map(LinkAddress::text).collect(),
@@ -137,22 +137,22 @@ impl Settled {
     }
 
     /// The change that puts the card, of which this is the state, into a new bridge.
-    pub fn entering(&self, card: &str) -> Change {
-        Change {
-            commands: self.enter(card),
-            undo: self.leave(card),
+    pub fn plan_setup(&self, card: &str) -> BridgeChange {
+        BridgeChange {
+            commands: self.setup_commands(card),
+            undo: self.removal_commands(card),
         }
     }
 
     /// The change that gives the state of the bridge to its card, and removes the bridge.
-    pub fn leaving(&self, card: &str) -> Change {
-        Change {
-            commands: self.leave(card),
-            undo: self.enter(card),
+    pub fn plan_removal(&self, card: &str) -> BridgeChange {
+        BridgeChange {
+            commands: self.removal_commands(card),
+            undo: self.setup_commands(card),
         }
     }
 
-    fn enter(&self, card: &str) -> String {
+    fn setup_commands(&self, card: &str) -> String {
         // The card comes first: this fails if it cannot be in a bridge, and nothing has changed then.
         format!(
             "link add name {LAN_BRIDGE} address {} type bridge stp_state 0 forward_delay 0\n\
@@ -160,21 +160,21 @@ impl Settled {
              link set dev {LAN_BRIDGE} up\n\
              {}address flush dev {card} scope global\n{}",
             self.mac,
-            lines("address", &self.addresses, LAN_BRIDGE),
-            lines("route", &self.routes, LAN_BRIDGE),
+            replace_commands("address", &self.addresses, LAN_BRIDGE),
+            replace_commands("route", &self.routes, LAN_BRIDGE),
         )
     }
 
-    fn leave(&self, card: &str) -> String {
+    fn removal_commands(&self, card: &str) -> String {
         format!(
             "link set dev {card} nomaster\n{}link del dev {LAN_BRIDGE}\n{}",
-            lines("address", &self.addresses, card),
-            lines("route", &self.routes, card),
+            replace_commands("address", &self.addresses, card),
+            replace_commands("route", &self.routes, card),
         )
     }
 }
 
-fn lines(what: &str, texts: &[String], link: &str) -> String {
+fn replace_commands(what: &str, texts: &[String], link: &str) -> String {
     texts
         .iter()
         .map(|text| format!("{what} replace {} dev {link}\n", text.trim()))
@@ -182,9 +182,9 @@ fn lines(what: &str, texts: &[String], link: &str) -> String {
 }
 
 /// Runs the commands of a change. `Ok(false)` if VMs use the card directly, so that it cannot be in a bridge.
-pub async fn change(commands: &str) -> Result<bool, NetError> {
+pub async fn apply(commands: &str) -> Result<bool, NetError> {
     match IP.run(&["-batch", "-"], commands).await {
-        Err(NetError::Failed { complaint, .. }) if complaint.contains(IN_USE) => Ok(false),
+        Err(NetError::Failed { message, .. }) if message.contains(IN_USE) => Ok(false),
         done => done.map(|_| true),
     }
 }
@@ -192,8 +192,8 @@ pub async fn change(commands: &str) -> Result<bool, NetError> {
 /// Runs the commands that undo a change. Those for a part that was not made fail, and the others are run all the same.
 pub async fn undo(commands: &str) -> Result<(), NetError> {
     match IP.run(&["-force", "-batch", "-"], commands).await {
-        Err(NetError::Failed { complaint, .. }) => {
-            tracing::debug!(complaint, "skipped reverting a step that was not applied");
+        Err(NetError::Failed { message, .. }) => {
+            tracing::debug!(message, "skipped reverting a step that was not applied");
             Ok(())
         }
         done => done.map(drop),
@@ -206,20 +206,20 @@ pub async fn other_ports(card: &str) -> Result<Vec<String>, NetError> {
     struct Port {
         ifname: String,
     }
-    let ports: Vec<Port> = IP.read(&["-json", "link", "show", "master", LAN_BRIDGE]).await?;
+    let ports: Vec<Port> = IP.read_json(&["-json", "link", "show", "master", LAN_BRIDGE]).await?;
     let names = ports.into_iter().map(|port| port.ifname);
     Ok(names.filter(|name| name != card).collect())
 }
 
 /// Whether this neighbour has said on this link what its hardware address is.
-pub async fn answers(neighbour: Ipv4Addr, link: &str) -> Result<bool, NetError> {
+pub async fn is_reachable(neighbour: Ipv4Addr, link: &str) -> Result<bool, NetError> {
     // The kernel asks for the address when there is a packet for it.
     if let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)) {
-        let _ = socket.send_to(&[], (neighbour, DISCARD));
+        let _ = socket.send_to(&[], (neighbour, DISCARD_PORT));
     }
     let address = neighbour.to_string();
     let entries: Vec<Neighbour> = IP
-        .read(&["-json", "neighbour", "show", "to", &address, "dev", link])
+        .read_json(&["-json", "neighbour", "show", "to", &address, "dev", link])
         .await?;
     Ok(entries.iter().any(|entry| entry.lladdr.is_some()))
 }
@@ -241,8 +241,8 @@ mod tests {
                           fe80::/64 proto kernel metric 256 pref medium\n\
                           default via fe80::1 proto ra metric 1024 expires 1790sec pref medium\n";
 
-    fn settled() -> Settled {
-        Settled::of(&serde_json::from_str(CARD).unwrap(), ROUTES)
+    fn settled() -> LinkConfig {
+        LinkConfig::from_link(&serde_json::from_str(CARD).unwrap(), ROUTES)
     }
 
     #[test]
@@ -267,10 +267,10 @@ link del dev br0
 route replace 172.31.1.1 proto static scope link dev eth0
 route replace default via 10.0.0.1 proto dhcp src 10.0.0.5 metric 100 dev eth0
 ";
-        let change = settled().entering("eth0");
+        let change = settled().plan_setup("eth0");
         assert_eq!((change.commands.as_str(), change.undo.as_str()), (expected, undo));
-        assert!(settled().is_leased);
-        let back = settled().leaving("eth0");
+        assert!(settled().uses_dhcp);
+        let back = settled().plan_removal("eth0");
         assert_eq!((back.commands, back.undo), (change.undo, change.commands));
     }
 }

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{BridgeName, ShortName, VlanId};
 
-use super::{Link, Seen};
+use super::{Link, ObservedLinks};
 use crate::program::IP;
-use crate::{NetError, VlanNet, Wanted};
+use crate::{DesiredNetworks, NetError, VlanNet};
 
 /// What `ip` says if the kernel has no VLANs; the second is of older versions.
 const UNSUPPORTED: [&str; 2] = ["Unknown device type", "Operation not supported"];
@@ -43,20 +43,23 @@ fn commands(vlan: VlanId, card: &str, has_link: bool, has_bridge: bool) -> Strin
 }
 
 /// Connects this host to the wanted VLANs. Returns those that it cannot have, and why.
-pub async fn connect(seen: &Seen, wanted: &Wanted) -> Result<BTreeMap<ShortName, String>, NetError> {
+pub async fn connect(
+    observed: &ObservedLinks,
+    desired: &DesiredNetworks,
+) -> Result<BTreeMap<ShortName, String>, NetError> {
     let mut refused = BTreeMap::new();
-    for network in &wanted.vlans {
-        let connected = match seen.batch_for(network, wanted) {
+    for network in &desired.vlans {
+        let connected = match observed.batch_for(network, desired) {
             Ok(batch) => IP.run(&["-batch", "-"], &batch).await,
-            Err(why) => {
-                refused.insert(network.name.clone(), why);
+            Err(reason) => {
+                refused.insert(network.name.clone(), reason);
                 continue;
             }
         };
         match connected {
             Ok(_) => {}
-            Err(NetError::Failed { complaint, .. }) => {
-                refused.insert(network.name.clone(), explained(complaint));
+            Err(NetError::Failed { message, .. }) => {
+                refused.insert(network.name.clone(), add_hint(message));
             }
             Err(error) => return Err(error),
         }
@@ -64,13 +67,13 @@ pub async fn connect(seen: &Seen, wanted: &Wanted) -> Result<BTreeMap<ShortName,
     Ok(refused)
 }
 
-fn explained(complaint: String) -> String {
-    match UNSUPPORTED.iter().any(|words| complaint.contains(words)) {
+fn add_hint(message: String) -> String {
+    match UNSUPPORTED.iter().any(|words| message.contains(words)) {
         true => format!(
             "the host kernel has no VLAN support: load the 8021q module (modprobe 8021q). ip \
-             reported: {complaint}"
+             reported: {message}"
         ),
-        false => complaint,
+        false => message,
     }
 }
 
@@ -81,7 +84,7 @@ impl Link {
 
     /// The VLAN that the link was made for; `None` if it is not ours.
     fn own_vlan(&self) -> Option<VlanId> {
-        let vlan = VlanId::of_link(&self.name)?;
+        let vlan = VlanId::from_link_name(&self.name)?;
         let is_ours = match self.kind() {
             Some("bridge") => self.name == vlan.bridge().as_str(),
             Some("vlan") => self.name == vlan.link(),
@@ -97,16 +100,16 @@ impl Link {
     }
 }
 
-impl Seen {
+impl ObservedLinks {
     /// The network card that the frames of a link take to the switch.
-    fn card_below<'a>(&'a self, link: &'a Link) -> Option<&'a Link> {
+    fn underlying_card<'a>(&'a self, link: &'a Link) -> Option<&'a Link> {
         match link.kind() {
             None | Some("bond" | "team") => Some(link),
-            Some("vlan") => self.card_below(self.link(link.lower.as_deref()?)?),
+            Some("vlan") => self.underlying_card(self.link(link.lower.as_deref()?)?),
             Some("bridge") => {
                 let mut ports = self.links.iter();
                 ports.find_map(|port| match port.master.as_deref() == Some(link.name.as_str()) {
-                    true => self.card_below(port),
+                    true => self.underlying_card(port),
                     false => None,
                 })
             }
@@ -115,16 +118,16 @@ impl Seen {
     }
 
     /// The network card that has the VLANs of a bridge.
-    fn card_for(&self, bridge: &BridgeName, wanted: &Wanted) -> Result<&str, String> {
+    fn card_for(&self, bridge: &BridgeName, desired: &DesiredNetworks) -> Result<&str, String> {
         if let Some(link) = self.link(bridge.as_str()) {
-            let card = self.card_below(link);
+            let card = self.underlying_card(link);
             return card
                 .map(|card| card.name.as_str())
                 .ok_or_else(|| format!("bridge {bridge} has no network card: add one"));
         }
-        let uplink = wanted.uplink.as_ref().and_then(|card| self.link(card.as_str()));
+        let uplink = desired.uplink.as_ref().and_then(|card| self.link(card.as_str()));
         // A container has a default route through a link of another kind.
-        let card = uplink.map(|link| self.card_below(link).unwrap_or(link));
+        let card = uplink.map(|link| self.underlying_card(link).unwrap_or(link));
         card.map(|card| card.name.as_str()).ok_or_else(|| {
             format!(
                 "the host has neither the bridge {bridge} nor a default route through a network \
@@ -134,15 +137,15 @@ impl Seen {
     }
 
     /// The commands that connect this host to a VLAN, or why it cannot be connected.
-    fn batch_for(&self, network: &VlanNet, wanted: &Wanted) -> Result<String, String> {
+    fn batch_for(&self, network: &VlanNet, desired: &DesiredNetworks) -> Result<String, String> {
         let vlan = network.vlan;
         let own = |name: &str| self.link(name).filter(|link| link.own_vlan() == Some(vlan));
         let link = own(&vlan.link());
         let before = link.and_then(|link| link.lower.as_deref());
         // The default route may be missing for a moment. Running VMs stay connected.
         let card = self
-            .card_for(&network.bridge, wanted)
-            .or_else(|why| before.ok_or(why))?;
+            .card_for(&network.bridge, desired)
+            .or_else(|reason| before.ok_or(reason))?;
         let other = |link: &&Link| link.carries(vlan, card) && link.own_vlan().is_none();
         if let Some(Link { name, .. }) = self.links.iter().find(other) {
             return Err(format!(
@@ -159,22 +162,22 @@ impl Seen {
     }
 
     /// Our links for VLANs that nobody wants any more, if no VM is connected to them.
-    pub(super) fn unused_vlans(&self, wanted: &Wanted) -> impl Iterator<Item = &Link> {
-        self.unwanted_vlans(wanted)
+    pub(super) fn unused_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = &Link> {
+        self.obsolete_vlans(desired)
             .filter(move |(_, vlan)| !self.has_guests_in(*vlan))
             .map(|(link, _)| link)
     }
 
     /// The bridges of VLANs that nobody wants any more, if a VM is still connected to them.
-    pub(super) fn left_vlans(&self, wanted: &Wanted) -> impl Iterator<Item = String> {
-        self.unwanted_vlans(wanted)
+    pub(super) fn leftover_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = String> {
+        self.obsolete_vlans(desired)
             .filter(move |(_, vlan)| self.has_guests_in(*vlan))
             .map(|(_, vlan)| vlan.bridge().to_string())
     }
 
-    fn unwanted_vlans(&self, wanted: &Wanted) -> impl Iterator<Item = (&Link, VlanId)> {
+    fn obsolete_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = (&Link, VlanId)> {
         let links = self.links.iter().filter_map(|link| Some((link, link.own_vlan()?)));
-        links.filter(move |(_, vlan)| !wanted.vlans.iter().any(|network| network.vlan == *vlan))
+        links.filter(move |(_, vlan)| !desired.vlans.iter().any(|network| network.vlan == *vlan))
     }
 
     fn has_guests_in(&self, vlan: VlanId) -> bool {
@@ -186,7 +189,7 @@ impl Seen {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::CardName;
+    use plasmavmc_types::InterfaceName;
 
     use super::*;
     use crate::tests::iot;
@@ -214,18 +217,18 @@ link set dev pb30 up
         [link("pb30", "bridge", ""), link("pl30", "vlan", &place)]
     }
 
-    fn seen(links: &[String]) -> Seen {
-        Seen {
+    fn seen(links: &[String]) -> ObservedLinks {
+        ObservedLinks {
             links: serde_json::from_str(&format!("[{}]", links.join(","))).unwrap(),
             routes: Vec::new(),
         }
     }
 
-    fn wanted(uplink: &str) -> Wanted {
-        Wanted {
+    fn wanted(uplink: &str) -> DesiredNetworks {
+        DesiredNetworks {
             vlans: vec![iot()],
-            uplink: CardName::new(uplink).ok(),
-            ..Wanted::default()
+            uplink: InterfaceName::new(uplink).ok(),
+            ..DesiredNetworks::default()
         }
     }
 
@@ -289,17 +292,17 @@ link set dev pb30 up
             ),
         ];
         for (links, expected) in table {
-            let why = seen(links).batch_for(&iot(), &wanted("")).unwrap_err();
-            assert!(why.contains(expected), "{why}");
+            let reason = seen(links).batch_for(&iot(), &wanted("")).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
         }
-        let why = explained("Error: Unknown device type.".to_owned());
-        assert!(why.contains("modprobe 8021q"), "{why}");
+        let reason = add_hint("Error: Unknown device type.".to_owned());
+        assert!(reason.contains("modprobe 8021q"), "{reason}");
     }
 
     #[test]
     fn a_vlan_is_removed_once_no_vm_is_in_it() {
-        let nothing = Wanted::default();
-        let removed = |links: &[String], wanted: &Wanted| seen(links).ip_batch(wanted, 1450);
+        let nothing = DesiredNetworks::default();
+        let removed = |links: &[String], desired: &DesiredNetworks| seen(links).ip_batch(desired, 1450);
         let others = [
             link("pb030", "bridge", ""),
             link("pl30", "bridge", ""),
@@ -314,7 +317,7 @@ link set dev pb30 up
         assert_eq!(removed(&ours("eth0"), &wanted("eth0")), "");
         assert_eq!(removed(&others, &nothing), "");
         assert_eq!(removed(&used, &nothing), "");
-        assert!(seen(&used).leftovers(&nothing).into_iter().eq(["pb30"]));
-        assert!(seen(&ours("eth0")).leftovers(&nothing).is_empty());
+        assert!(seen(&used).leftover_bridges(&nothing).into_iter().eq(["pb30"]));
+        assert!(seen(&ours("eth0")).leftover_bridges(&nothing).is_empty());
     }
 }

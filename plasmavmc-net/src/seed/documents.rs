@@ -43,7 +43,7 @@ pub(super) fn settings(seed: &Seed<'_>) -> Value {
         // By default, a changed address or a new card would count only for a new instance id.
         "updates": { "network": { "when": ["boot-new-instance", "boot"] } },
     });
-    if !names_a_user(&cloud_init.user_data) {
+    if !has_user_shorthand(&cloud_init.user_data) {
         settings["user"] = user(seed);
     }
     // Alpine reads its name servers only from here, and other distributions only from the network-config.
@@ -69,7 +69,7 @@ fn user(seed: &Seed<'_>) -> Value {
 }
 
 /// Whether the user-data has the short form `user: NAME`. If ours were there, too, cloud-init would prefer it.
-fn names_a_user(user_data: &str) -> bool {
+fn has_user_shorthand(user_data: &str) -> bool {
     let is_name = |value: &str| !matches!(value.trim_start().chars().next(), None | Some('{' | '#'));
     let mut lines = user_data.lines();
     user_data.starts_with("#cloud-config") && lines.any(|line| line.strip_prefix("user:").is_some_and(is_name))

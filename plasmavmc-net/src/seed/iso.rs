@@ -15,21 +15,21 @@ const PATH_TABLE_BYTES: u32 = 10;
 const IS_DIRECTORY: u8 = 2;
 
 /// The sectors of one tree.
-struct Tree {
+struct DirectoryTree {
     is_joliet: bool,
     descriptor: u32,
     path_table: u32,
     root: u32,
 }
 
-const TREES: [Tree; 2] = [
-    Tree {
+const TREES: [DirectoryTree; 2] = [
+    DirectoryTree {
         is_joliet: false,
         descriptor: 16,
         path_table: 19,
         root: 23,
     },
-    Tree {
+    DirectoryTree {
         is_joliet: true,
         descriptor: 17,
         path_table: 21,
@@ -37,7 +37,7 @@ const TREES: [Tree; 2] = [
     },
 ];
 
-impl Tree {
+impl DirectoryTree {
     fn text(&self, text: &str) -> Vec<u8> {
         if self.is_joliet {
             text.encode_utf16().flat_map(u16::to_be_bytes).collect()
@@ -58,7 +58,7 @@ impl Tree {
     }
 }
 
-struct File<'a> {
+struct IsoFile<'a> {
     name: &'a str,
     sector: u32,
     length: u32,
@@ -69,7 +69,7 @@ pub(super) fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut image = vec![0_u8; FIRST_FILE * SECTOR];
     let mut placed = Vec::new();
     for &(name, content) in files {
-        placed.push(File {
+        placed.push(IsoFile {
             name,
             sector: (image.len() / SECTOR) as u32,
             length: content.len() as u32,
@@ -93,7 +93,7 @@ pub(super) fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     image
 }
 
-fn descriptor(tree: &Tree, label: &str, sectors: u32) -> Vec<u8> {
+fn descriptor(tree: &DirectoryTree, label: &str, sectors: u32) -> Vec<u8> {
     let kind: u8 = if tree.is_joliet { 2 } else { 1 };
     let mut bytes = vec![kind];
     bytes.extend(b"CD001\x01\x00");
@@ -128,7 +128,7 @@ fn path_table(root: [u8; 4], parent: [u8; 2]) -> Vec<u8> {
     [&[1_u8, 0][..], &root, &parent, &[0, 0]].concat()
 }
 
-fn root_directory(tree: &Tree, files: &[File<'_>]) -> Vec<u8> {
+fn root_directory(tree: &DirectoryTree, files: &[IsoFile<'_>]) -> Vec<u8> {
     // The first two records are the directory itself and its parent.
     let mut records = record(&[0], tree.root, SECTOR as u32, IS_DIRECTORY);
     records.extend(record(&[1], tree.root, SECTOR as u32, IS_DIRECTORY));

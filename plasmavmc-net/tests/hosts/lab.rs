@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use plasmavmc_net::{Applied, Guest, Host, PrivateNet, Wanted};
-use plasmavmc_types::{MacAddress, Private, ShortName, VmName};
+use plasmavmc_net::{DesiredNetworks, GuestNic, HostNetwork, NetworkReport, PrivateNet};
+use plasmavmc_types::{MacAddress, PrivateNetwork, ShortName, VmName};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tempfile::TempDir;
@@ -160,7 +160,7 @@ fn run(program: &str, arguments: &[&str], input: &str) -> String {
 pub struct Server {
     pub space: Space,
     pub address: Ipv4Addr,
-    host: Host,
+    host: HostNetwork,
     state: TempDir,
 }
 
@@ -172,19 +172,19 @@ impl Server {
         Self {
             space: Space::new("server"),
             address,
-            host: Host::new(state.path().to_owned()),
+            host: HostNetwork::new(state.path().to_owned()),
             state,
         }
     }
 
-    pub fn apply(&mut self, wanted: &Wanted) -> Applied {
+    pub fn apply(&mut self, wanted: &DesiredNetworks) -> NetworkReport {
         let Self { space, host, .. } = self;
         space.within(|| runtime().block_on(host.apply(wanted)).unwrap())
     }
 
     /// Forgets everything, like a server that was killed.
     pub fn restart(&mut self) {
-        self.host = Host::new(self.state.path().to_owned());
+        self.host = HostNetwork::new(self.state.path().to_owned());
     }
 
     pub fn files(&self) -> usize {
@@ -202,14 +202,14 @@ pub fn runtime() -> tokio::runtime::Runtime {
 /// A VM with one card, which is called eth0 inside.
 pub struct Vm {
     pub space: Space,
-    pub card: Guest,
+    pub card: GuestNic,
     pub server: usize,
 }
 
 impl Vm {
     /// `last` is the last byte of its addresses. Without a network the VM is on a bridge `br0` that people made.
     pub fn new(name: &str, server: usize, network: Option<u16>, last: u8) -> Self {
-        let card = Guest {
+        let card = GuestNic {
             tap: format!("pv{last}"),
             mac: MacAddress::new([0x52, 0x54, 0, 0, 0, last]).unwrap(),
             name: VmName::new(name).unwrap(),
@@ -238,7 +238,7 @@ impl Vm {
 
     /// Connects the card to the bridge of its network, with the guest's address if it has one.
     pub fn plug(&self, servers: &[Server]) {
-        let (Guest { tap, mac, .. }, bridge, name) = (&self.card, self.bridge(), &self.space.name);
+        let (GuestNic { tap, mac, .. }, bridge, name) = (&self.card, self.bridge(), &self.space.name);
         servers[self.server].space.ip(&format!(
             "link add name {tap} type veth peer name eth0 address {mac} netns {name}\n\
              link set dev {tap} master {bridge} up\n"
@@ -306,13 +306,13 @@ impl Lab {
     }
 
     /// What a server of the cluster wants for these VMs.
-    pub fn wanted(&self, server: usize, vms: &[&Vm]) -> Wanted {
+    pub fn wanted(&self, server: usize, vms: &[&Vm]) -> DesiredNetworks {
         let here = vms.iter().filter(|vm| vm.server == server);
-        let guests: Vec<Guest> = here.map(|vm| vm.card.clone()).collect();
+        let guests: Vec<GuestNic> = here.map(|vm| vm.card.clone()).collect();
         let numbers: BTreeSet<u16> = guests.iter().filter_map(|card| Some(card.address?.0)).collect();
         let private = |number| PrivateNet {
             name: ShortName::new(format!("net{number}")).unwrap(),
-            network: Private::new(number, subnet(number), number != VAULT).unwrap(),
+            network: PrivateNetwork::new(number, subnet(number), number != VAULT).unwrap(),
             peers: self
                 .addresses()
                 .filter(|(other, _)| *other != server)
@@ -320,11 +320,11 @@ impl Lab {
                 .collect(),
             names: names(number, vms),
         };
-        Wanted {
-            local: Some(self.servers[server].address.into()),
-            privates: numbers.into_iter().map(private).collect(),
+        DesiredNetworks {
+            local_address: Some(self.servers[server].address.into()),
+            private_networks: numbers.into_iter().map(private).collect(),
             guests,
-            ..Wanted::default()
+            ..DesiredNetworks::default()
         }
     }
 

@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::net::Ipv4Addr;
 use std::num::NonZeroU64;
 
-use plasmavmc_net::Direct;
-use plasmavmc_types::{AllowedPorts, CardName, MacAddress};
+use plasmavmc_net::Macvtap;
+use plasmavmc_types::{AllowedPorts, InterfaceName, MacAddress};
 
 use crate::lab::{Lab, Space, Vm, runtime};
 
@@ -47,8 +47,8 @@ fn a_limited_guest_sends_and_receives_less_than_the_others_on_its_host() {
 /// How many bytes a guest on the card of its host gets out and in.
 pub fn through_card(lab: &Lab, bandwidth_mb: Option<NonZeroU64>, ports: Option<AllowedPorts>) -> [usize; 2] {
     let mac = [0x52, 0x54, 0, 0, 0, 0x10];
-    let direct = Direct {
-        card: CardName::new("eth0").unwrap(),
+    let direct = Macvtap {
+        card: InterfaceName::new("eth0").unwrap(),
         tap: "pv1".to_owned(),
         mac: MacAddress::new(mac).unwrap(),
         queues: 1,

@@ -2,9 +2,9 @@
 //!
 //! These tests need root, for network namespaces, and dnsmasq.
 
-mod direct;
 mod lab;
 mod limits;
+mod macvtap;
 mod ports;
 
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use lab::{Lab, STRANGER, Space, VAULT, Vm, subnet};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::BindToDevice;
-use plasmavmc_net::{VlanNet, Wanted};
+use plasmavmc_net::{DesiredNetworks, VlanNet};
 use plasmavmc_types::{BridgeName, ShortName, VlanId};
 
 const SOON: Duration = Duration::from_secs(5);
@@ -141,13 +141,13 @@ fn a_restarted_server_changes_nothing_and_a_network_that_is_gone_leaves_nothing(
 
     // The records of the VM are gone, but its QEMU has not ended yet.
     let server = &mut lab.servers[0];
-    server.apply(&Wanted::default());
+    server.apply(&DesiredNetworks::default());
     assert!(server.space.has_link("pn7"), "{:?}", server.space.links());
     web.space.check(&server.space, Ipv4Addr::new(10, 90, 7, 1), false);
     web.unplug(&lab.servers);
     let server = &mut lab.servers[0];
     server.restart();
-    server.apply(&Wanted::default());
+    server.apply(&DesiredNetworks::default());
     assert_eq!(server.space.links(), own);
     assert_eq!(server.space.run("nft", &["list", "ruleset"]), "");
     assert_eq!((server.space.processes(), server.files()), (String::new(), 0));
@@ -181,7 +181,7 @@ fn a_host_takes_no_packets_from_the_vlan_of_its_guests() {
         vlan: VlanId::new(30).unwrap(),
         bridge: BridgeName::new("br0").unwrap(),
     };
-    let wanted = Wanted {
+    let wanted = DesiredNetworks {
         vlans: vec![vlan],
         ..lab.wanted(0, &[&tv, &lamp])
     };

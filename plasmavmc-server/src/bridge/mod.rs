@@ -4,24 +4,25 @@
 //! The undoing is armed first (`undo`). Then the change is made, and it stays only if this host has contact
 //! (`contact`). Only after that, the files change from which the host sets up its network at boot.
 
-mod contact;
-mod undo;
+mod connectivity;
+mod rollback;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_net::NetError;
 use plasmavmc_net::bridge::{
-    CardError, Change, FileChange, Keeper, LAN_BRIDGE, Settled, Stored, card_for_bridge, gateway_through, other_ports,
+    BootConfig, BridgeChange, CardError, FileChange, LAN_BRIDGE, LinkConfig, NetworkConfigurator, card_for_bridge,
+    gateway_through, other_ports,
 };
-use plasmavmc_types::CardName;
+use plasmavmc_types::InterfaceName;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
-use contact::{Contact, other_servers};
-use undo::Undo;
+use connectivity::{ConnectivityCheck, peer_addresses};
+use rollback::NetworkRollback;
 
-pub use undo::watch;
+pub use rollback::run_rollback_watcher;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BridgeError {
@@ -63,16 +64,16 @@ pub enum BridgeError {
     )]
     HasVms(String),
     #[error("connectivity check failed, so the network change was rolled back: {0}")]
-    NoContact(String),
+    NoConnectivity(String),
     #[error("connectivity check timed out, so the network change was rolled back")]
-    TooLate,
+    CheckTimedOut,
     #[error(
         "connectivity check failed, and the rollback also failed: run 'ip -force -batch {0}' at \
          this host's console"
     )]
-    NotBack(PathBuf),
+    RollbackFailed(PathBuf),
     #[error("no bridge was created by 'setup-bridge' on this host: {0} does not exist")]
-    NotOurs(PathBuf),
+    NotManaged(PathBuf),
 }
 
 impl BridgeError {
@@ -85,13 +86,13 @@ impl BridgeError {
 
 /// What `remove-bridge` needs to know.
 #[derive(Debug, Serialize, Deserialize)]
-struct Made {
+struct BridgeSetupRecord {
     card: String,
-    keeper: Keeper,
+    keeper: NetworkConfigurator,
     files: Vec<FileChange>,
 }
 
-impl Made {
+impl BridgeSetupRecord {
     fn path(config: &Config) -> PathBuf {
         config.directories.state.join("bridge.json")
     }
@@ -99,7 +100,7 @@ impl Made {
     fn read(path: &Path) -> Result<Self, BridgeError> {
         let text = match std::fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(BridgeError::NotOurs(path.to_owned()));
+                return Err(BridgeError::NotManaged(path.to_owned()));
             }
             read => read.map_err(BridgeError::file(path))?,
         };
@@ -114,38 +115,42 @@ impl Made {
         let text = made.and_then(|()| Ok(serde_json::to_vec_pretty(self)?));
         let written = text.and_then(|text| std::fs::write(path, text));
         written.map_err(BridgeError::file(path))?;
-        Ok(self.files.iter().try_for_each(FileChange::make)?)
+        Ok(self.files.iter().try_for_each(FileChange::apply)?)
     }
 }
 
 /// Puts the card of the default route, or the named one, into a new bridge.
-pub async fn set_up(config: &Config, named: Option<&CardName>, is_dry: bool) -> Result<(), BridgeError> {
+pub async fn set_up(config: &Config, named: Option<&InterfaceName>, dry_run: bool) -> Result<(), BridgeError> {
     let (card, gateway) = card_for_bridge(named)?;
-    let found = Settled::look(&card).await?;
-    let Stored { keeper, files } = Stored::look(Path::new("/"), &card, &found)?;
-    if keeper == Keeper::NetworkManager {
-        let mac = found.mac;
+    let link_state = LinkConfig::read(&card).await?;
+    let BootConfig { configurator, files } = BootConfig::detect(Path::new("/"), &card, &link_state)?;
+    if configurator == NetworkConfigurator::NetworkManager {
+        let mac = link_state.mac;
         return Err(BridgeError::NetworkManager { card, mac });
     }
-    let change = found.entering(&card);
-    let made = Made { card, keeper, files };
-    if is_dry {
+    let change = link_state.plan_setup(&card);
+    let made = BridgeSetupRecord {
+        card,
+        keeper: configurator,
+        files,
+    };
+    if dry_run {
         print_plan(&change);
         for file in &made.files {
             println!("\nNew content of {}:\n\n{}", file.path.display(), file.new);
         }
     } else {
-        let others = other_servers(config).await?;
-        let contact = Contact { gateway, others };
-        switch(config, &made.card, &change, &contact, LAN_BRIDGE).await?;
-        let stored = made.store(&Made::path(config));
+        let peers = peer_addresses(config).await?;
+        let connectivity = ConnectivityCheck { gateway, peers };
+        apply_with_rollback(config, &made.card, &change, &connectivity, LAN_BRIDGE).await?;
+        let stored = made.store(&BridgeSetupRecord::path(config));
         println!("added {} to bridge {LAN_BRIDGE}; connectivity check passed", made.card);
         stored?;
         for file in &made.files {
             println!("updated for the next boot: {}", file.path.display());
         }
     }
-    if keeper == Keeper::Unknown {
+    if configurator == NetworkConfigurator::Unknown {
         println!(
             "\n\
              No supported network configuration was found for {}. To make the bridge persistent, \
@@ -154,33 +159,33 @@ pub async fn set_up(config: &Config, named: Option<&CardName>, is_dry: bool) -> 
         );
         println!("ip -batch - <<END\n{}END", change.commands);
     }
-    say_lease(&found, keeper, LAN_BRIDGE);
+    print_dhcp_hint(&link_state, configurator, LAN_BRIDGE);
     Ok(())
 }
 
 /// Takes the card out of the bridge that [`set_up`] has made, and removes the bridge.
-pub async fn remove(config: &Config, is_dry: bool) -> Result<(), BridgeError> {
-    let path = Made::path(config);
-    let made = Made::read(&path)?;
+pub async fn remove(config: &Config, dry_run: bool) -> Result<(), BridgeError> {
+    let path = BridgeSetupRecord::path(config);
+    let made = BridgeSetupRecord::read(&path)?;
     let card = made.card.as_str();
     let vms = other_ports(card).await?;
     if !vms.is_empty() {
         return Err(BridgeError::HasVms(vms.join(", ")));
     }
     let gateway = gateway_through(LAN_BRIDGE)?;
-    let found = Settled::look(LAN_BRIDGE).await?;
-    let change = found.leaving(card);
-    if is_dry {
+    let link_state = LinkConfig::read(LAN_BRIDGE).await?;
+    let change = link_state.plan_removal(card);
+    if dry_run {
         print_plan(&change);
         for file in &made.files {
             println!("{} would be restored", file.path.display());
         }
         return Ok(());
     }
-    let others = other_servers(config).await?;
-    switch(config, card, &change, &Contact { gateway, others }, card).await?;
+    let peers = peer_addresses(config).await?;
+    apply_with_rollback(config, card, &change, &ConnectivityCheck { gateway, peers }, card).await?;
     for file in &made.files {
-        if !file.take_back()? {
+        if !file.revert()? {
             println!(
                 "not restored, because it was modified after the bridge was created: {}",
                 file.path.display()
@@ -189,44 +194,47 @@ pub async fn remove(config: &Config, is_dry: bool) -> Result<(), BridgeError> {
     }
     std::fs::remove_file(&path).map_err(BridgeError::file(&path))?;
     println!("restored the addresses of {card}; connectivity check passed");
-    say_lease(&found, made.keeper, card);
+    print_dhcp_hint(&link_state, made.keeper, card);
     Ok(())
 }
 
 /// Makes a change, and undoes it unless there is contact through this link.
-async fn switch(
+async fn apply_with_rollback(
     config: &Config,
     card: &str,
-    change: &Change,
-    contact: &Contact,
+    change: &BridgeChange,
+    connectivity: &ConnectivityCheck,
     link: &str,
 ) -> Result<(), BridgeError> {
-    let undo = Undo::arm(&config.directories.run, &change.undo).await?;
-    let failure = match plasmavmc_net::bridge::change(&change.commands).await {
-        Ok(true) => contact.missing(link).await.map(BridgeError::NoContact),
+    let undo = NetworkRollback::arm(&config.directories.run, &change.undo).await?;
+    let failure = match plasmavmc_net::bridge::apply(&change.commands).await {
+        Ok(true) => connectivity
+            .find_unreachable(link)
+            .await
+            .map(BridgeError::NoConnectivity),
         Ok(false) => Some(BridgeError::InUse(card.to_owned())),
         Err(error) => Some(error.into()),
     };
     match failure {
         None => undo.disarm(),
         Some(failure) => {
-            undo.now().await?;
+            undo.trigger().await?;
             Err(failure)
         }
     }
 }
 
-fn print_plan(change: &Change) {
+fn print_plan(change: &BridgeChange) {
     println!("ip -batch - <<END\n{}END", change.commands);
     println!("\nRollback commands, run if connectivity is lost:\n");
     println!("ip -force -batch - <<END\n{}END", change.undo);
 }
 
 /// Programs that renew an address notice a change of its link only when they start.
-fn say_lease(found: &Settled, keeper: Keeper, link: &str) {
-    if found.is_leased {
+fn print_dhcp_hint(link_state: &LinkConfig, keeper: NetworkConfigurator, link: &str) {
+    if link_state.uses_dhcp {
         let remedy = match keeper {
-            Keeper::Networkd => "run 'systemctl restart systemd-networkd'",
+            NetworkConfigurator::Networkd => "run 'systemctl restart systemd-networkd'",
             _ => "reboot this host",
         };
         println!(

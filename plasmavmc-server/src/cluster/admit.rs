@@ -15,79 +15,79 @@ use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_unconfirmed;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
-use plasmavmc_store::{TheCluster, Transaction};
-use plasmavmc_types::{Address, Checks, HostId, HostName, HostRecord};
+use plasmavmc_store::{SingletonId, Transaction};
+use plasmavmc_types::{Address, HostId, HostName, HostRecord, Validator};
 
 use super::{records, tokens};
 
 /// The most voters a cluster has; more would only slow each write down.
-const VOTERS: usize = 5;
+const MAX_VOTERS: usize = 5;
 
-pub async fn admit(place: &Member, request: &AdmitRequest) -> Result<AdmitResponse, ApiError> {
-    let record = record_of(request)?;
-    let backend = &place.backend;
+pub async fn admit(member: &Member, request: &AdmitRequest) -> Result<AdmitResponse, ApiError> {
+    let record = parse_host_record(request)?;
+    let backend = &member.backend;
     backend.catch_up().await?;
-    let before = status(place).await?;
+    let before = raft_status(member).await?;
     let admitted = backend.change(|view| {
-        let token = tokens::present(view, &request.token)?;
-        authority::refuse_meanwhile(view)?;
-        if judge(view, &record)? == Entry::Repeated {
-            if has_vote(&before, &record) {
+        let token = tokens::verify(view, &request.token)?;
+        authority::check_no_key_rotation(view)?;
+        if check_join(view, &record)? == JoinKind::Repeated {
+            if is_voter(&before, &record) {
                 let (host, id) = (record.name().to_string(), record.id());
                 return Err(ClusterError::HostIdTaken { host, id }.into());
             }
             return Ok(None);
         }
-        if record.is_witness() && is_full(&before) {
-            return Err(ClusterError::WitnessWithoutVote { voters: VOTERS }.into());
+        if record.is_witness() && has_max_voters(&before) {
+            return Err(ClusterError::WitnessWithoutVote { voters: MAX_VOTERS }.into());
         }
-        let write = records::one_at_a_time(token.spend(Transaction::new())?, view.config.get(&TheCluster));
+        let write = records::serialize_on_config(token.consume(Transaction::new())?, view.config.get(&SingletonId));
         Ok(Some(write.create(record.clone())))
     });
     admitted.await?;
     tracing::info!(host = %record.name(), id = %record.id(), version = %request.version, "admitted");
-    Ok(answer(place, status(place).await?))
+    Ok(admit_response(member, raft_status(member).await?))
 }
 
 /// How a host that asks to join relates to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Entry {
+enum JoinKind {
     New,
     /// It was admitted before, and has not started since.
     Repeated,
 }
 
-fn judge(view: &ClusterView, joins: &HostRecord) -> Result<Entry, ClusterError> {
-    let known = view.hosts.get(&joins.id());
-    if is_unconfirmed(view, joins.id()) {
-        let host = joins.name().to_string();
+fn check_join(view: &ClusterView, joining: &HostRecord) -> Result<JoinKind, ClusterError> {
+    let existing = view.hosts.get(&joining.id());
+    if is_unconfirmed(view, joining.id()) {
+        let host = joining.name().to_string();
         return Err(ClusterError::HostUnconfirmed { host });
     }
-    if let Some(record) = known.and_then(|host| host.record.as_ref()) {
-        let has_begun = known.is_some_and(|host| host.session.is_some());
-        if !has_begun && record.value.with_mode(joins.mode()) == *joins {
-            return Ok(Entry::Repeated);
+    if let Some(record) = existing.and_then(|host| host.record.as_ref()) {
+        let has_begun = existing.is_some_and(|host| host.session.is_some());
+        if !has_begun && record.value.with_mode(joining.mode()) == *joining {
+            return Ok(JoinKind::Repeated);
         }
-        let (host, id) = (record.value.name().to_string(), joins.id());
+        let (host, id) = (record.value.name().to_string(), joining.id());
         return Err(ClusterError::HostIdTaken { host, id });
     }
-    if let Some(host) = records::namesake(view, joins).map(HostRecord::id) {
-        let name = joins.name().to_string();
+    if let Some(host) = records::host_with_same_name(view, joining).map(HostRecord::id) {
+        let name = joining.name().to_string();
         return Err(ClusterError::HostNameTaken { name, host });
     }
     for other in view.host_records() {
-        let own = || joins.addresses().iter().chain(joins.cluster_address());
+        let own = || joining.addresses().iter().chain(joining.cluster_address());
         let mut theirs = other.addresses().iter().chain(other.cluster_address());
         if let Some(address) = theirs.find(|address| own().any(|own| own == *address)) {
             let (address, host) = (address.to_string(), other.name().to_string());
             return Err(ClusterError::HostAddressTaken { address, host });
         }
     }
-    Ok(Entry::New)
+    Ok(JoinKind::New)
 }
 
-fn record_of(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
-    let mut checks = Checks::of("join request");
+fn parse_host_record(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
+    let mut checks = Validator::new("join request");
     let id = checks.take("host_id", request.host_id.parse::<HostId>());
     let name = checks.take("name", request.name.parse::<HostName>());
     let api = checks.take("api_address", request.api_address.parse::<Address>());
@@ -102,30 +102,30 @@ fn record_of(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
     Ok(record.with_witness(request.witness))
 }
 
-async fn status(place: &Member) -> Result<StatusResponse, ApiError> {
+async fn raft_status(member: &Member) -> Result<StatusResponse, ApiError> {
     use chainfire::proto::cluster_server::Cluster as _;
     let request = tonic::Request::new(chainfire::proto::StatusRequest {});
-    let status = MemberService::new(place.node.clone()).status(request).await;
+    let status = MemberService::new(member.node.clone()).status(request).await;
     let status = status.map_err(|status| chainfire::wire::error_from_status(&status, CallKind::Read))?;
     Ok(status.into_inner())
 }
 
 /// Whether the host has joined for good. It has its place on disk before it asks for a vote, so it never needs to be
 /// admitted again. A witness has no session that would tell.
-fn has_vote(status: &StatusResponse, host: &HostRecord) -> bool {
+fn is_voter(status: &StatusResponse, host: &HostRecord) -> bool {
     let address = host.cluster_address().map(Address::as_str);
     let mut voters = status.members.iter().filter(|member| member.voter);
     voters.any(|voter| Some(voter.address.as_str()) == address)
 }
 
-fn is_full(status: &StatusResponse) -> bool {
-    status.members.iter().filter(|member| member.voter).count() >= VOTERS
+fn has_max_voters(status: &StatusResponse) -> bool {
+    status.members.iter().filter(|member| member.voter).count() >= MAX_VOTERS
 }
 
-fn answer(place: &Member, status: StatusResponse) -> AdmitResponse {
-    let authority = place.keys.shown();
+fn admit_response(place: &Member, status: StatusResponse) -> AdmitResponse {
+    let authority = place.keys.active();
     AdmitResponse {
-        as_learner: is_full(&status),
+        as_learner: has_max_voters(&status),
         cluster_id: status.cluster_id,
         members: status.members.into_iter().map(|member| member.address).collect(),
         ca_certificate: authority.certificate_pem().to_owned(),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     /// Checks a host that joins beside alpha, which has started, and beta, which was admitted and has not.
-    fn check(joins: &HostRecord, expected: Result<Entry, &str>) {
+    fn check(joining: &HostRecord, expected: Result<JoinKind, &str>) {
         let session = |state| Session {
             epoch: Epoch::FIRST,
             instance: InstanceNonce::from_uuid(Uuid::from_u128(1)),
@@ -159,19 +159,19 @@ mod tests {
         for state in [SessionState::Open, SessionState::Fenced] {
             let mut view = ClusterView::default();
             let mut put = |record: HostRecord, session: Option<Session>| {
-                let known = HostView {
+                let existing = HostView {
                     record: Some(Stored::new(record.clone(), 1)),
                     session: session.map(|session| Stored::new(session, 1)),
                     heartbeat: None,
                 };
-                view.hosts.insert(record.id(), known);
+                view.hosts.insert(record.id(), existing);
             };
             put(record(1, "alpha", "10.0.0.1"), Some(session(state)));
             put(record(2, "beta", "10.0.0.2"), None);
-            match (judge(&view, joins), expected) {
-                (Ok(entry), Ok(expected)) => assert_eq!(entry, expected, "{joins:?}"),
+            match (check_join(&view, joining), expected) {
+                (Ok(entry), Ok(expected)) => assert_eq!(entry, expected, "{joining:?}"),
                 (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{error}"),
-                (judged, expected) => panic!("{judged:?} instead of {expected:?} for {joins:?}"),
+                (judged, expected) => panic!("{judged:?} instead of {expected:?} for {joining:?}"),
             }
         }
     }
@@ -187,15 +187,15 @@ mod tests {
             members: vec![member("10.0.0.1:50052", true), member("10.0.0.2:50052", false)],
             ..Default::default()
         };
-        assert!(has_vote(&status, &record(1, "alpha", "10.0.0.1")));
-        assert!(!has_vote(&status, &record(2, "beta", "10.0.0.2")));
-        assert!(!has_vote(&status, &record(3, "gamma", "10.0.0.3")));
+        assert!(is_voter(&status, &record(1, "alpha", "10.0.0.1")));
+        assert!(!is_voter(&status, &record(2, "beta", "10.0.0.2")));
+        assert!(!is_voter(&status, &record(3, "gamma", "10.0.0.3")));
     }
 
     #[test]
     fn a_host_that_joins_takes_nothing_from_one_that_is_there() {
-        check(&record(3, "gamma", "10.0.0.3"), Ok(Entry::New));
-        check(&record(2, "beta", "10.0.0.2"), Ok(Entry::Repeated));
+        check(&record(3, "gamma", "10.0.0.3"), Ok(JoinKind::New));
+        check(&record(2, "beta", "10.0.0.2"), Ok(JoinKind::Repeated));
         let taken = "host alpha (00000000-0000-0000-0000-000000000001), which is already in the cluster";
         check(&record(1, "alpha", "10.0.0.1"), Err(taken));
         check(&record(1, "alpha", "10.0.0.9"), Err(taken));

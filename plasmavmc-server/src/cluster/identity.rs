@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{HostId, HostName, Invalid};
+use plasmavmc_types::{HostId, HostName, ValidationError};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -24,12 +24,12 @@ pub enum IdentityError {
     #[error("invalid host identity file {path} ({reason}): repair it, or restore it from a backup")]
     Damaged { path: PathBuf, reason: String },
     #[error("the system host name is not valid as a name in the cluster: specify one with --name")]
-    Name(#[source] Invalid),
+    Name(#[source] ValidationError),
     #[error(
         "this host is a regular cluster member and cannot become a witness: remove it from the \
          cluster, then join as a witness with an empty data directory"
     )]
-    NoWitness,
+    CannotBecomeWitness,
 }
 
 /// The identity of this host.
@@ -47,10 +47,10 @@ pub struct HostIdentity {
 
 /// What the settings say about this host's identity.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct IdentityOptions<'a> {
     pub name: Option<&'a HostName>,
     /// The name if none is given.
-    pub usual: &'a str,
+    pub default_name: &'a str,
     pub witness: bool,
     /// The host belongs to a cluster, so it stays a witness or a host for VMs.
     pub is_member: bool,
@@ -58,20 +58,20 @@ pub struct Wanted<'a> {
 
 impl HostIdentity {
     /// Loads the identity from this directory and applies the given name. Creates an identity if there is none.
-    pub fn load_or_make(state: &Path, wanted: Wanted<'_>) -> Result<Self, IdentityError> {
+    pub fn load_or_create(state: &Path, options: IdentityOptions<'_>) -> Result<Self, IdentityError> {
         let path = state.join("host.json");
         let stored = read(&path)?;
-        let name = match (wanted.name, &stored) {
+        let name = match (options.name, &stored) {
             (Some(name), _) => name.clone(),
             (None, Some(stored)) => stored.name.clone(),
-            (None, None) => HostName::new(wanted.usual).map_err(IdentityError::Name)?,
+            (None, None) => HostName::new(options.default_name).map_err(IdentityError::Name)?,
         };
         let witness = match &stored {
-            Some(stored) if wanted.is_member => stored.witness,
-            _ => wanted.witness,
+            Some(stored) if options.is_member => stored.witness,
+            _ => options.witness,
         };
-        if wanted.witness && !witness {
-            return Err(IdentityError::NoWitness);
+        if options.witness && !witness {
+            return Err(IdentityError::CannotBecomeWitness);
         }
         let host_id = stored.as_ref().map(|stored| stored.host_id);
         let identity = Self {
@@ -87,7 +87,7 @@ impl HostIdentity {
     }
 
     /// Stores the address with which this host becomes a member.
-    pub fn keep_address(&self, state: &Path, address: IpAddr) -> Result<(), IdentityError> {
+    pub fn save_address(&self, state: &Path, address: IpAddr) -> Result<(), IdentityError> {
         if self.address == Some(address) {
             return Ok(());
         }
@@ -119,11 +119,11 @@ fn read(path: &Path) -> Result<Option<HostIdentity>, IdentityError> {
 
 /// Writes the file durably, or not at all.
 fn write(path: &Path, identity: &HostIdentity) -> io::Result<()> {
-    let aside = path.with_extension("json.new");
-    let mut file = File::create(&aside)?;
+    let temporary = path.with_extension("json.new");
+    let mut file = File::create(&temporary)?;
     file.write_all(&serde_json::to_vec_pretty(identity)?)?;
     file.sync_all()?;
-    std::fs::rename(&aside, path)?;
+    std::fs::rename(&temporary, path)?;
     match path.parent() {
         Some(directory) => File::open(directory)?.sync_all(),
         None => Ok(()),
@@ -134,15 +134,15 @@ fn write(path: &Path, identity: &HostIdentity) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn load(directory: &Path, name: Option<&str>, usual: &str) -> Result<HostIdentity, IdentityError> {
+    fn load(directory: &Path, name: Option<&str>, default_name: &str) -> Result<HostIdentity, IdentityError> {
         let name = name.map(|name| HostName::new(name).unwrap());
-        let wanted = Wanted {
+        let options = IdentityOptions {
             name: name.as_ref(),
-            usual,
+            default_name,
             witness: false,
             is_member: false,
         };
-        HostIdentity::load_or_make(directory, wanted)
+        HostIdentity::load_or_create(directory, options)
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(load(directory.path(), None, "x").unwrap(), renamed);
 
         let address = "10.0.0.1".parse().unwrap();
-        renamed.keep_address(directory.path(), address).unwrap();
+        renamed.save_address(directory.path(), address).unwrap();
         let kept = load(directory.path(), Some("gamma"), "x").unwrap();
         assert_eq!((kept.host_id, kept.address), (first.host_id, Some(address)));
     }
@@ -179,23 +179,23 @@ mod tests {
 
     #[test]
     fn what_has_joined_stays_what_it_is() {
-        let told = |witness, is_member| Wanted {
+        let told = |witness, is_member| IdentityOptions {
             name: None,
-            usual: "alpha",
+            default_name: "alpha",
             witness,
             is_member,
         };
         let directory = tempfile::tempdir().unwrap();
-        let host = HostIdentity::load_or_make(directory.path(), told(false, false)).unwrap();
+        let host = HostIdentity::load_or_create(directory.path(), told(false, false)).unwrap();
         // The format from before there were witnesses.
         let text = std::fs::read_to_string(directory.path().join("host.json")).unwrap();
         assert!(!text.contains("witness"), "{text}");
-        let error = HostIdentity::load_or_make(directory.path(), told(true, true)).unwrap_err();
-        assert!(matches!(error, IdentityError::NoWitness));
-        let witness = HostIdentity::load_or_make(directory.path(), told(true, false)).unwrap();
+        let error = HostIdentity::load_or_create(directory.path(), told(true, true)).unwrap_err();
+        assert!(matches!(error, IdentityError::CannotBecomeWitness));
+        let witness = HostIdentity::load_or_create(directory.path(), told(true, false)).unwrap();
         assert!(witness.witness && witness.host_id == host.host_id);
         assert_eq!(
-            HostIdentity::load_or_make(directory.path(), told(false, true)).unwrap(),
+            HostIdentity::load_or_create(directory.path(), told(false, true)).unwrap(),
             witness
         );
     }

@@ -3,51 +3,52 @@
 
 use std::sync::Arc;
 
-use chainfire::node::{Node, Phase};
+use chainfire::node::{Node, NodePhase};
 use plasmavmc_store::task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Follows the member until `stop`, then reports that it does not lead.
-pub fn follow(node: Node, stop: CancellationToken) -> watch::Receiver<bool> {
+pub fn watch_leadership(node: Node, stop: CancellationToken) -> watch::Receiver<bool> {
     let (leads, leadership) = watch::channel(false);
     task::spawn(async move {
-        let tell = |state: Option<State>| note(&leads, state.is_some_and(|state| state.leads));
-        stop.run_until_cancelled(each_state(&node, tell)).await;
+        let on_state =
+            |state: Option<RaftRoleState>| send_if_changed(&leads, state.is_some_and(|state| state.is_leader));
+        stop.run_until_cancelled(for_each_state(&node, on_state)).await;
         leads.send_replace(false);
     });
     leadership
 }
 
 /// How many members vote, as far as this one knows, until `stop`. 0 while it does not know.
-pub fn voters(node: Node, stop: CancellationToken) -> watch::Receiver<usize> {
+pub fn watch_voter_count(node: Node, stop: CancellationToken) -> watch::Receiver<usize> {
     let (count, voters) = watch::channel(0);
     task::spawn(async move {
         // The last known number stays while the member restarts.
-        let tell = |state: Option<State>| {
-            if let Some(state) = state.filter(|state| state.voters > 0) {
-                note(&count, state.voters);
+        let on_state = |state: Option<RaftRoleState>| {
+            if let Some(state) = state.filter(|state| state.watch_voter_count > 0) {
+                send_if_changed(&count, state.watch_voter_count);
             }
         };
-        stop.run_until_cancelled(each_state(&node, tell)).await;
+        stop.run_until_cancelled(for_each_state(&node, on_state)).await;
     });
     voters
 }
 
 /// What a member reports about itself and the cluster.
-struct State {
-    leads: bool,
-    voters: usize,
+struct RaftRoleState {
+    is_leader: bool,
+    watch_voter_count: usize,
 }
 
 /// Reports every state of the member, and `None` while it does not serve. Ends with the node.
-async fn each_state(node: &Node, tell: impl Fn(Option<State>)) {
+async fn for_each_state(node: &Node, on_state: impl Fn(Option<RaftRoleState>)) {
     let mut phase = node.phase();
     loop {
         let serving = match &*phase.borrow_and_update() {
-            Phase::Serving(member) => Some(Arc::clone(member)),
-            Phase::Down { .. } => None,
-            Phase::Stopped => return,
+            NodePhase::Serving(member) => Some(Arc::clone(member)),
+            NodePhase::Down { .. } => None,
+            NodePhase::Stopped => return,
         };
         if let Some(member) = serving {
             let mut metrics = member.raft().server_metrics();
@@ -55,24 +56,24 @@ async fn each_state(node: &Node, tell: impl Fn(Option<State>)) {
                 // Read all fields from this value: openraft publishes its other metrics a moment later.
                 let state = {
                     let now = metrics.borrow_and_update();
-                    State {
-                        leads: now.state.is_leader(),
-                        voters: now.membership_config.membership().voter_ids().count(),
+                    RaftRoleState {
+                        is_leader: now.state.is_leader(),
+                        watch_voter_count: now.membership_config.membership().voter_ids().count(),
                     }
                 };
-                tell(Some(state));
+                on_state(Some(state));
                 tokio::select! {
                     changed = metrics.changed() => if changed.is_err() { break },
                     changed = phase.changed() => if changed.is_err() { return } else { break },
                 }
             }
             // The end of the member is visible here before the phase changes.
-            tell(None);
-            if !matches!(&*phase.borrow(), Phase::Serving(same) if Arc::ptr_eq(same, &member)) {
+            on_state(None);
+            if !matches!(&*phase.borrow(), NodePhase::Serving(same) if Arc::ptr_eq(same, &member)) {
                 continue;
             }
         } else {
-            tell(None);
+            on_state(None);
         }
         if phase.changed().await.is_err() {
             return;
@@ -80,7 +81,7 @@ async fn each_state(node: &Node, tell: impl Fn(Option<State>)) {
     }
 }
 
-fn note<T: PartialEq>(known: &watch::Sender<T>, now: T) {
+fn send_if_changed<T: PartialEq>(known: &watch::Sender<T>, now: T) {
     known.send_if_modified(|known| {
         let is_new = *known != now;
         *known = now;

@@ -8,7 +8,7 @@
 //!   admit        the other side of joining; tokens: who may join
 //!   remove       takes a host out of the cluster
 //!   rotate       replaces the key of the cluster
-//!   reach        asks other members whether they serve, and since when they hear every commit
+//!   reachability  asks other members whether they serve, and since when they hear every commit
 //!   status       the state of the cluster, with warnings
 //!   timings      changes the timings while the cluster runs
 //!   leadership   whether this server's member of the store leads
@@ -16,13 +16,13 @@
 //! ```
 
 mod admit;
+mod endpoint;
 mod enrolment;
 pub mod identity;
 mod leadership;
 mod member;
 mod overview;
-mod presence;
-mod reach;
+mod reachability;
 mod records;
 mod remove;
 mod rotate;
@@ -34,9 +34,9 @@ mod tests;
 mod timings;
 mod tokens;
 
+pub use endpoint::{AdvertisedAddresses, load_or_generate_authority, own_ip};
 pub use enrolment::Enrolment;
 pub use identity::{HostIdentity, IdentityError};
-pub use member::{MemberError, Starter};
-pub use presence::{Addresses, authority_in, own_ip};
+pub use member::{MemberError, MemberStarter};
 pub use records::own_record;
 pub use service::ClusterService;

@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use chainfire::kv::{Kv, KvError};
 use plasmavmc_api::ApiError;
-use plasmavmc_core::admission::subnets::free_private;
+use plasmavmc_core::admission::subnets::allocate_private_network;
 use plasmavmc_core::view::{ClusterView, Stored};
-use plasmavmc_store::{ClusterConfig, Key, TheCluster, Transaction, WriteError, commit, row};
-use plasmavmc_types::{BridgeName, HostRecord, Invalid, Lan, Network, NetworkKind, ShortName};
+use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction, WriteError, commit, kv_key};
+use plasmavmc_types::{BridgeName, HostRecord, Lan, Network, NetworkKind, ShortName, ValidationError};
 use tokio::sync::watch;
 
+use super::endpoint::AdvertisedAddresses;
 use super::identity::HostIdentity;
-use super::presence::Addresses;
 
 /// How long a founder may take to become the leader.
-const FOUND_WITHIN: Duration = Duration::from_secs(10);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of the cluster, for a change that builds on them.
 pub fn settings(view: &ClusterView) -> Result<Stored<ClusterConfig>, ApiError> {
     let missing =
         || ApiError::Internal("the cluster configuration is missing, or was written by a newer version".to_owned());
-    view.config.get(&TheCluster).cloned().ok_or_else(missing)
+    view.config.get(&SingletonId).cloned().ok_or_else(missing)
 }
 
 /// The record of this host with its current name and addresses.
-pub fn own_record(identity: &HostIdentity, addresses: &Addresses) -> Result<HostRecord, Invalid> {
+pub fn own_record(identity: &HostIdentity, addresses: &AdvertisedAddresses) -> Result<HostRecord, ValidationError> {
     let record = HostRecord::new(identity.host_id, identity.name.clone(), vec![addresses.api.clone()])?;
     let record = record.with_cluster_address(Some(addresses.cluster.clone()));
     Ok(record.with_witness(identity.witness))
@@ -33,10 +33,14 @@ pub fn own_record(identity: &HostIdentity, addresses: &Addresses) -> Result<Host
 
 /// Writes the settings of a new cluster and its first host, once. A founder that was killed before this does it at its
 /// next start.
-pub async fn found(kv: &dyn Kv, mut leadership: watch::Receiver<bool>, record: &HostRecord) -> Result<(), ApiError> {
+pub async fn bootstrap(
+    kv: &dyn Kv,
+    mut leadership: watch::Receiver<bool>,
+    record: &HostRecord,
+) -> Result<(), ApiError> {
     // The result of `wait_for` locks the value, so drop it at once.
     let leads = async { leadership.wait_for(|leads| *leads).await.is_ok() };
-    if !matches!(tokio::time::timeout(FOUND_WITHIN, leads).await, Ok(true)) {
+    if !matches!(tokio::time::timeout(BOOTSTRAP_TIMEOUT, leads).await, Ok(true)) {
         let reason = "the first member did not become leader".to_owned();
         return Err(KvError::NoLeader { reason }.into());
     }
@@ -45,20 +49,20 @@ pub async fn found(kv: &dyn Kv, mut leadership: watch::Receiver<bool>, record: &
         .put(ClusterConfig::default())
         .expect_absent(Key::HostRecord(record.id()))
         .put(record.clone());
-    let write = first_networks()?.into_iter().fold(write, Transaction::create);
+    let write = default_networks()?.into_iter().fold(write, Transaction::create);
     match commit(kv, write).await {
         // Raced: an earlier attempt has written it.
-        Ok(_) | Err(WriteError::Raced) => Ok(()),
+        Ok(_) | Err(WriteError::Conflict) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
 /// The networks that every cluster has from the start. VMs can use them without any preparation of the hosts.
-fn first_networks() -> Result<[Network; 2], Invalid> {
+fn default_networks() -> Result<[Network; 2], ValidationError> {
     Ok([
         Network {
             name: ShortName::new("private")?,
-            kind: NetworkKind::Private(free_private(&ClusterView::default())?),
+            kind: NetworkKind::Private(allocate_private_network(&ClusterView::default())?),
         },
         Network {
             name: ShortName::new("lan")?,
@@ -74,8 +78,8 @@ fn first_networks() -> Result<[Network; 2], Invalid> {
 
 /// What happened to this host's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refreshed {
-    AsItWas,
+pub enum RecordRefresh {
+    Unchanged,
     Changed,
     /// The host was removed from the cluster.
     Removed,
@@ -87,31 +91,33 @@ pub async fn refresh(
     kv: &dyn Kv,
     own: &HostRecord,
     settings: Option<&Stored<ClusterConfig>>,
-) -> Result<Refreshed, ApiError> {
+) -> Result<RecordRefresh, ApiError> {
     let key = Key::HostRecord(own.id());
-    let Some(stored) = kv.get(row(&key), Default::default()).await?.kv else {
-        return Ok(Refreshed::Removed);
+    let Some(stored) = kv.get(kv_key(&key), Default::default()).await?.kv else {
+        return Ok(RecordRefresh::Removed);
     };
-    let known =
+    let existing =
         serde_json::from_slice::<HostRecord>(&stored.value).map_err(|error| ApiError::Internal(error.to_string()))?;
     // Keep what operators have set.
-    let next = own.with_mode(known.mode()).with_departure(known.departure().copied());
-    let next = next.with_migrations(known.migrations());
-    if next == known {
-        return Ok(Refreshed::AsItWas);
+    let next = own
+        .with_mode(existing.mode())
+        .with_departure(existing.departure().copied());
+    let next = next.with_parallel_migrations(existing.parallel_migrations());
+    if next == existing {
+        return Ok(RecordRefresh::Unchanged);
     }
     let write = Transaction::new().expect(key, stored.mod_revision).put(next.clone());
-    let write = match next.name() == known.name() {
+    let write = match next.name() == existing.name() {
         true => write,
-        false => one_at_a_time(write, settings),
+        false => serialize_on_config(write, settings),
     };
     commit(kv, write).await?;
-    Ok(Refreshed::Changed)
+    Ok(RecordRefresh::Changed)
 }
 
 /// Host names have no keys of their own. So each write that gives a name also rewrites the settings unchanged: of two
 /// concurrent writes, one then fails and is decided again.
-pub fn one_at_a_time(write: Transaction, settings: Option<&Stored<ClusterConfig>>) -> Transaction {
+pub fn serialize_on_config(write: Transaction, settings: Option<&Stored<ClusterConfig>>) -> Transaction {
     match settings {
         Some(settings) => write.expect(Key::CONFIG, settings.revision).put(settings.value.clone()),
         None => write.expect_absent(Key::CONFIG),
@@ -119,7 +125,7 @@ pub fn one_at_a_time(write: Transaction, settings: Option<&Stored<ClusterConfig>
 }
 
 /// Another host with this name.
-pub fn namesake<'a>(view: &'a ClusterView, record: &HostRecord) -> Option<&'a HostRecord> {
+pub fn host_with_same_name<'a>(view: &'a ClusterView, record: &HostRecord) -> Option<&'a HostRecord> {
     let mut records = view.host_records();
     records.find(|other| other.name() == record.name() && other.id() != record.id())
 }

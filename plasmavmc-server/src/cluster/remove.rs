@@ -5,26 +5,28 @@
 
 use chainfire::service::ClusterService as MemberService;
 use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
-use plasmavmc_core::view::{ClusterView, Heard, Stored};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, Transaction, commit};
 use plasmavmc_types::{Decision, HostId, HostRecord, Session};
 
-use super::reach;
+use super::reachability;
 
 /// The most VMs that a refusal names.
-const NAMED: usize = 5;
+const MAX_LISTED_VMS: usize = 5;
 
 pub async fn remove(place: &Member, host: &str, is_dead: bool) -> Result<(), ApiError> {
     let backend = &place.backend;
     backend.catch_up().await?;
-    let seen = backend.look(|view, heard| removable(view, heard, backend.host, host, is_dead))?;
-    let (id, record) = (seen.record.value.id(), &seen.record.value);
+    let candidate = backend.read_with_heartbeats(|view, heartbeat_ages| {
+        check_removable(view, heartbeat_ages, backend.host, host, is_dead)
+    })?;
+    let (id, record) = (candidate.record.value.id(), &candidate.record.value);
     let address = record.cluster_address().map(ToString::to_string).unwrap_or_default();
     if record.is_witness()
-        && !reach::answering(&place.node, std::slice::from_ref(&address))
+        && !reachability::reachable_members(&place.node, std::slice::from_ref(&address))
             .await
             .is_empty()
     {
@@ -45,31 +47,39 @@ pub async fn remove(place: &Member, host: &str, is_dead: bool) -> Result<(), Api
     };
     // Compare with the state in which the host was found dead, since that may have changed.
     let write = Transaction::new()
-        .because(decision)
-        .expect(Key::HostRecord(id), seen.record.revision)
-        .expect_seen(Key::Session(id), seen.session.as_ref())
+        .with_decision(decision)
+        .expect(Key::HostRecord(id), candidate.record.revision)
+        .expect_seen(Key::Session(id), candidate.session.as_ref())
         .delete(Key::HostRecord(id))
         .delete(Key::Session(id))
         .delete(Key::Heartbeat(id));
     let committed = commit(&*backend.kv, write).await?;
-    backend.reached(committed.revision).await?;
+    backend.wait_for_revision(committed.revision).await?;
     tracing::info!(host = %record.name(), %id, "removed from the cluster");
     Ok(())
 }
 
 /// A host that may be removed, as it was read.
-struct Seen {
+struct RemovableHost {
     record: Stored<HostRecord>,
     session: Option<Stored<Session>>,
 }
 
-fn removable(view: &ClusterView, heard: &Heard, own: HostId, host: &str, is_dead: bool) -> Result<Seen, ApiError> {
+fn check_removable(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    own: HostId,
+    host: &str,
+    is_dead: bool,
+) -> Result<RemovableHost, ApiError> {
     let id = find_host(view, host)?;
-    let known = view.hosts.get(&id).cloned().unwrap_or_default();
-    let record = known.record.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
+    let host_view = view.hosts.get(&id).cloned().unwrap_or_default();
+    let record = host_view
+        .record
+        .ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
     let host = record.value.name().to_string();
     if id == own {
-        return Err(ClusterError::HostIsMe { host }.into());
+        return Err(ClusterError::CannotRemoveSelf { host }.into());
     }
     let placed: Vec<String> = view
         .vms
@@ -81,12 +91,12 @@ fn removable(view: &ClusterView, heard: &Heard, own: HostId, host: &str, is_dead
         })
         .map(|(vm, _)| view.vm_name(*vm))
         .collect();
-    let state = visible::host(view, heard, id).state;
+    let state = visible::host(view, heartbeat_ages, id).state;
     // If the operator confirms that the host is off permanently, none of its VMs runs there: they may start elsewhere.
     let is_dead = is_dead && state != HostState::Alive;
     if !placed.is_empty() && !is_dead {
-        let more = placed.len().saturating_sub(NAMED);
-        let mut vms = placed[..placed.len().min(NAMED)].join(", ");
+        let more = placed.len().saturating_sub(MAX_LISTED_VMS);
+        let mut vms = placed[..placed.len().min(MAX_LISTED_VMS)].join(", ");
         if more > 0 {
             vms = format!("{vms} and {more} more");
         }
@@ -102,10 +112,10 @@ fn removable(view: &ClusterView, heard: &Heard, own: HostId, host: &str, is_dead
     }
     match (state, is_dead) {
         (HostState::Alive, _) => Err(ClusterError::HostAlive { host }.into()),
-        (HostState::Silent, false) => Err(ClusterError::HostSilent { host }.into()),
-        _ => Ok(Seen {
+        (HostState::Silent, false) => Err(ClusterError::HostUnreachable { host }.into()),
+        _ => Ok(RemovableHost {
             record,
-            session: known.session,
+            session: host_view.session,
         }),
     }
 }

@@ -15,12 +15,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::access::rekey;
-use plasmavmc_core::access::rekey::{Act, Held};
+use plasmavmc_core::access::rekey::{HostAuthorities, RekeyAction};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Authority;
 use plasmavmc_proto::node::AuthorityRequest;
-use plasmavmc_store::chain::chain;
-use plasmavmc_store::{ClusterConfig, Key, KeyChange, KeyStep, TheCluster, Transaction, peers};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::{ClusterConfig, Key, KeyRotation, KeyRotationStep, SingletonId, Transaction, peers};
 use plasmavmc_types::HostId;
 use rustls::ServerConfig;
 use tokio::sync::watch;
@@ -28,93 +28,93 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 /// How long a host may take to answer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long all hosts may take to show certificates of the new authority.
-const SHOWN_WITHIN: Duration = Duration::from_secs(12);
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// For new connections to a port. Those that are open end when it is replaced.
 pub type PortTls = watch::Sender<Option<Arc<ServerConfig>>>;
 
 /// Replaces the key. Returns the fingerprint of the new authority.
-pub async fn rotate(place: &Member) -> Result<String, ApiError> {
-    place.backend.catch_up().await?;
-    if let Some(begun) = change_in(place).filter(|change| change.step == KeyStep::Shown) {
-        complete(place, &begun.authority).await?;
+pub async fn rotate(member: &Member) -> Result<String, ApiError> {
+    member.backend.catch_up().await?;
+    if let Some(begun) = current_rotation(member).filter(|change| change.step == KeyRotationStep::Shown) {
+        complete(member, &begun.authority).await?;
     }
-    let authority = offer(place).await?;
-    complete(place, &authority).await?;
+    let authority = distribute_authority(member).await?;
+    complete(member, &authority).await?;
     tracing::info!(%authority, "rotated the cluster key");
     Ok(authority)
 }
 
 /// Lets hosts drop the old authority, once all of them show this one.
-async fn complete(place: &Member, authority: &str) -> Result<(), ApiError> {
-    until_shown(place, authority).await?;
-    write(place, authority, KeyStep::Done).await
+async fn complete(member: &Member, authority: &str) -> Result<(), ApiError> {
+    wait_for_rollout(member, authority).await?;
+    commit_step(member, authority, KeyRotationStep::Done).await
 }
 
 /// Gives every host a new authority, and lets them show it.
-pub(super) async fn offer(place: &Member) -> Result<String, ApiError> {
+pub(super) async fn distribute_authority(member: &Member) -> Result<String, ApiError> {
     // Asked before anything changes.
-    all_answer(&ask_all(place, &AuthorityRequest::default()).await)?;
-    let authority = Authority::generate().map_err(|error| ApiError::Internal(chain(&error)))?;
+    check_all_responded(&call_all_hosts(member, &AuthorityRequest::default()).await)?;
+    let authority = Authority::generate().map_err(|error| ApiError::Internal(error_chain(&error)))?;
     let fingerprint = authority.fingerprint().to_string();
-    write(place, &fingerprint, KeyStep::Offered).await?;
+    commit_step(member, &fingerprint, KeyRotationStep::Offered).await?;
     let request = AuthorityRequest {
         ca_certificate: authority.certificate_pem().to_owned(),
         ca_key: authority.key_pem().to_owned(),
     };
-    all_answer(&ask_all(place, &request).await)?;
-    write(place, &fingerprint, KeyStep::Shown).await?;
+    check_all_responded(&call_all_hosts(member, &request).await)?;
+    commit_step(member, &fingerprint, KeyRotationStep::Shown).await?;
     Ok(fingerprint)
 }
 
-async fn until_shown(place: &Member, authority: &str) -> Result<(), ApiError> {
+async fn wait_for_rollout(member: &Member, authority: &str) -> Result<(), ApiError> {
     let begun = Instant::now();
     loop {
-        let hosts = shown_by_all(place).await;
-        let behind = rekey::behind(authority, &hosts);
+        let hosts = active_authorities(member).await;
+        let behind = rekey::lagging_hosts(authority, &hosts);
         if behind.is_empty() {
             return Ok(());
         }
-        if begun.elapsed() > SHOWN_WITHIN {
+        if begun.elapsed() > ROLLOUT_TIMEOUT {
             let hosts = behind.join(", ");
             return Err(ClusterError::OldKeyInUse { hosts }.into());
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The name of a host, and the fingerprint of the authority whose certificates it shows.
-type Answer = (String, Result<String, Status>);
+type AuthorityReply = (String, Result<String, Status>);
 
 /// Sends this to every host, also to witnesses.
-async fn ask_all(place: &Member, request: &AuthorityRequest) -> Vec<Answer> {
-    let members: Vec<(HostId, String)> = place.backend.cache.read(|view| {
+async fn call_all_hosts(member: &Member, request: &AuthorityRequest) -> Vec<AuthorityReply> {
+    let members: Vec<(HostId, String)> = member.backend.cache.read(|view| {
         let members = peers::members(view);
         members.map(|(id, name, _)| (id, name.to_string())).collect()
     });
-    let asked = members.into_iter().map(|(id, name)| async move {
-        let shown = ask(place, id, request.clone()).await;
+    let calls = members.into_iter().map(|(id, name)| async move {
+        let shown = call_host(member, id, request.clone()).await;
         (name, shown)
     });
-    join_all(asked).await
+    join_all(calls).await
 }
 
-async fn ask(place: &Member, host: HostId, request: AuthorityRequest) -> Result<String, Status> {
-    let call = |mut server: peers::Server| async move { server.authority(request).await };
-    let answer = place.ask(host, None, ANSWERS_WITHIN, call).await?;
+async fn call_host(member: &Member, host: HostId, request: AuthorityRequest) -> Result<String, Status> {
+    let call = |mut server: peers::NodeRpcClient| async move { server.authority(request).await };
+    let answer = member.call_host(host, None, RESPONSE_TIMEOUT, call).await?;
     Ok(answer.shown)
 }
 
-async fn shown_by_all(place: &Member) -> Vec<(String, Option<String>)> {
-    let answers = ask_all(place, &AuthorityRequest::default()).await;
+async fn active_authorities(member: &Member) -> Vec<(String, Option<String>)> {
+    let answers = call_all_hosts(member, &AuthorityRequest::default()).await;
     answers.into_iter().map(|(host, shown)| (host, shown.ok())).collect()
 }
 
-fn all_answer(answers: &[Answer]) -> Result<(), ApiError> {
+fn check_all_responded(answers: &[AuthorityReply]) -> Result<(), ApiError> {
     let silent = answers.iter().filter_map(|(host, shown)| {
         let status = shown.as_ref().err()?;
         let why = match status.code() {
@@ -126,48 +126,48 @@ fn all_answer(answers: &[Answer]) -> Result<(), ApiError> {
     let silent: Vec<String> = silent.collect();
     match silent.is_empty() {
         true => Ok(()),
-        false => Err(ClusterError::KeyNotTaken {
+        false => Err(ClusterError::KeyNotReceived {
             hosts: silent.join(", "),
         }
         .into()),
     }
 }
 
-fn change_in(place: &Member) -> Option<KeyChange> {
-    place.backend.cache.read(|view| view.settings().key_change)
+fn current_rotation(member: &Member) -> Option<KeyRotation> {
+    member.backend.cache.read(|view| view.settings().key_change)
 }
 
 /// Writes the next step, unless another server has begun anew.
-async fn write(place: &Member, authority: &str, step: KeyStep) -> Result<(), ApiError> {
-    let next = KeyChange {
+async fn commit_step(member: &Member, authority: &str, step: KeyRotationStep) -> Result<(), ApiError> {
+    let next = KeyRotation {
         authority: authority.to_owned(),
         step,
     };
-    place.backend.change(|view| next_step(view, &next)).await
+    member.backend.change(|view| next_step(view, &next)).await
 }
 
-fn next_step(view: &ClusterView, next: &KeyChange) -> Result<Option<Transaction>, ApiError> {
+fn next_step(view: &ClusterView, next: &KeyRotation) -> Result<Option<Transaction>, ApiError> {
     let missing = || ApiError::Internal("the cluster configuration is missing".to_owned());
-    let settings = view.config.get(&TheCluster).ok_or_else(missing)?;
+    let settings = view.config.get(&SingletonId).ok_or_else(missing)?;
     let now = settings.value.key_change.as_ref();
     if now == Some(next) {
         return Ok(None);
     }
     let is_at = |step| now.is_some_and(|now| now.authority == next.authority && now.step == step);
     let may_follow = match next.step {
-        KeyStep::Offered => now.is_none_or(|now| now.step != KeyStep::Shown),
-        KeyStep::Shown => is_at(KeyStep::Offered),
-        KeyStep::Done => is_at(KeyStep::Shown),
+        KeyRotationStep::Offered => now.is_none_or(|now| now.step != KeyRotationStep::Shown),
+        KeyRotationStep::Shown => is_at(KeyRotationStep::Offered),
+        KeyRotationStep::Done => is_at(KeyRotationStep::Shown),
     };
     if !may_follow {
-        return Err(ClusterError::KeyChangeUnderWay.into());
+        return Err(ClusterError::KeyRotationInProgress.into());
     }
     let config = ClusterConfig {
         key_change: Some(next.clone()),
         ..settings.value.clone()
     };
     let write = Transaction::new().expect(Key::CONFIG, settings.revision).put(config);
-    if next.step != KeyStep::Done {
+    if next.step != KeyRotationStep::Done {
         return Ok(Some(write));
     }
     // Whoever has an invitation for a host would get the new key with it. No new ones are made meanwhile.
@@ -178,10 +178,10 @@ fn next_step(view: &ClusterView, next: &KeyChange) -> Result<Option<Transaction>
 }
 
 /// What to tell operators while the old key is still accepted.
-pub async fn warning(place: &Member) -> Option<String> {
-    let change = change_in(place).filter(|change| change.step != KeyStep::Done)?;
-    let hosts = shown_by_all(place).await;
-    let behind = match rekey::behind(&change.authority, &hosts).as_slice() {
+pub async fn warning(member: &Member) -> Option<String> {
+    let change = current_rotation(member).filter(|change| change.step != KeyRotationStep::Done)?;
+    let hosts = active_authorities(member).await;
+    let behind = match rekey::lagging_hosts(&change.authority, &hosts).as_slice() {
         [] => String::new(),
         hosts => format!(" (new key missing on {})", hosts.join(", ")),
     };
@@ -192,29 +192,29 @@ pub async fn warning(place: &Member) -> Option<String> {
 }
 
 /// Takes every step of a replacement on this host, until the server stops.
-pub async fn follow(place: Arc<Member>, ports: [PortTls; 2]) {
-    let mut taken = None;
+pub async fn follow(member: Arc<Member>, ports: [PortTls; 2]) {
+    let mut applied = None;
     loop {
-        let news = place.backend.wait_for(|view| {
-            let config = view.config.get(&TheCluster);
+        let next_change = member.backend.wait_for(|view| {
+            let config = view.config.get(&SingletonId);
             let change = config.and_then(|config| config.value.key_change.as_ref());
-            change.filter(|change| taken.as_ref() != Some(*change)).cloned()
+            change.filter(|change| applied.as_ref() != Some(*change)).cloned()
         });
-        let Ok(change) = news.await else {
+        let Ok(change) = next_change.await else {
             return;
         };
-        match take(&place).await {
+        match apply_step(&member).await {
             Ok(has_dropped) => {
-                taken = Some(change);
+                applied = Some(change);
                 if has_dropped {
-                    ports.iter().for_each(end_connections);
+                    ports.iter().for_each(close_connections);
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to install the new cluster key, retrying");
                 tokio::select! {
-                    () = place.backend.stop.cancelled() => return,
-                    () = sleep(TRY_AGAIN) => {}
+                    () = member.backend.stop.cancelled() => return,
+                    () = sleep(RETRY_DELAY) => {}
                 }
             }
         }
@@ -222,39 +222,39 @@ pub async fn follow(place: Arc<Member>, ports: [PortTls; 2]) {
 }
 
 /// Returns whether this host has dropped an authority.
-async fn take(place: &Member) -> Result<bool, ApiError> {
-    if !is_due(place) {
+async fn apply_step(member: &Member) -> Result<bool, ApiError> {
+    if !is_due(member) {
         // Usual after a start, which must not wait for a quorum here.
         return Ok(false);
     }
     // After a restart, the cache may show an earlier step than the one that this host has already taken.
-    place.backend.catch_up().await?;
-    take_now(place).map_err(|error| ApiError::CannotStoreKey(chain(&error)))
+    member.backend.catch_up().await?;
+    apply_due_actions(member).map_err(|error| ApiError::CannotStoreKey(error_chain(&error)))
 }
 
-fn is_due(place: &Member) -> bool {
-    let keys = place.keys.lock();
-    due(change_in(place).as_ref(), &keys).is_some()
+fn is_due(member: &Member) -> bool {
+    let keys = member.keys.lock();
+    due_action(current_rotation(member).as_ref(), &keys).is_some()
 }
 
-fn due(change: Option<&KeyChange>, keys: &plasmavmc_identity::Held<'_>) -> Option<Act> {
-    let held = Held {
-        shown: keys.shown().to_string(),
+fn due_action(change: Option<&KeyRotation>, keys: &plasmavmc_identity::LockedKeyring<'_>) -> Option<RekeyAction> {
+    let held = HostAuthorities {
+        active: keys.active().to_string(),
         next: keys.next().map(|next| next.to_string()),
         has_old: keys.has_old(),
     };
-    rekey::due(change, &held)
+    rekey::next_action(change, &held)
 }
 
-fn take_now(place: &Member) -> Result<bool, plasmavmc_identity::IdentityError> {
+fn apply_due_actions(member: &Member) -> Result<bool, plasmavmc_identity::IdentityError> {
     // Locked before the store is looked at, like an offer: a new one must not be dropped.
-    let mut keys = place.keys.lock();
-    let change = change_in(place);
+    let mut keys = member.keys.lock();
+    let change = current_rotation(member);
     loop {
-        match due(change.as_ref(), &keys) {
-            Some(Act::ShowNext) => keys.show_next()?,
-            Some(Act::DropOthers) => {
-                keys.drop_others()?;
+        match due_action(change.as_ref(), &keys) {
+            Some(RekeyAction::ActivateNext) => keys.activate_next()?,
+            Some(RekeyAction::DropOthers) => {
+                keys.drop_inactive()?;
                 return Ok(true);
             }
             None => return Ok(false),
@@ -263,7 +263,7 @@ fn take_now(place: &Member) -> Result<bool, plasmavmc_identity::IdentityError> {
 }
 
 /// The same settings under a new address, which the port takes for new ones.
-fn end_connections(port: &PortTls) {
+fn close_connections(port: &PortTls) {
     port.send_modify(|tls| {
         if let Some(tls) = tls {
             *tls = Arc::new(ServerConfig::clone(tls));
@@ -277,8 +277,8 @@ mod tests {
 
     use super::*;
 
-    fn check(now: Option<(&str, KeyStep)>, next: (&str, KeyStep), expected: bool) {
-        let change = |(authority, step): (&str, KeyStep)| KeyChange {
+    fn check(now: Option<(&str, KeyRotationStep)>, next: (&str, KeyRotationStep), expected: bool) {
+        let change = |(authority, step): (&str, KeyRotationStep)| KeyRotation {
             authority: authority.to_owned(),
             step,
         };
@@ -287,14 +287,14 @@ mod tests {
             key_change: now.map(change),
             ..ClusterConfig::default()
         };
-        view.config.insert(TheCluster, Stored::new(config, 7));
+        view.config.insert(SingletonId, Stored::new(config, 7));
         let written = next_step(&view, &change(next));
         assert_eq!(written.is_ok(), expected, "{now:?} {next:?}");
     }
 
     #[test]
     fn no_step_is_left_out_and_a_new_authority_that_is_in_use_is_not_replaced() {
-        use KeyStep::{Done, Offered, Shown};
+        use KeyRotationStep::{Done, Offered, Shown};
         for now in [None, Some(("a", Offered)), Some(("a", Done))] {
             check(now, ("b", Offered), true);
             check(now, ("b", Shown), false);

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use chainfire::proto::cluster_server::Cluster as _;
-use chainfire::transport::Remote;
+use chainfire::transport::PeerInfo;
 use chainfire::wire::{CallKind, error_from_status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use plasmavmc_api::caller::{Caller, OnlyRead, scope_of};
-use plasmavmc_api::{ApiError, Member, MembershipWatch, member_of};
+use plasmavmc_api::caller::{Caller, ReadOnlyMarker, scope_of};
+use plasmavmc_api::{ApiError, Member, MembershipWatch, current_member};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::cluster_service_server::ClusterService as Calls;
@@ -22,7 +22,7 @@ use plasmavmc_store::task;
 use tonic::{Request, Response, Status};
 
 use super::enrolment::Enrolment;
-use super::overview::Overviews;
+use super::overview::OverviewPublishers;
 use super::{admit, remove, rotate, ssh_keys, status, timings, tokens};
 
 /// The service. Clones share everything.
@@ -30,7 +30,7 @@ use super::{admit, remove, rotate, ssh_keys, status, timings, tokens};
 pub struct ClusterService {
     enrolment: Arc<Enrolment>,
     membership: MembershipWatch,
-    overviews: Overviews,
+    overviews: OverviewPublishers,
 }
 
 impl ClusterService {
@@ -39,12 +39,12 @@ impl ClusterService {
         Self {
             enrolment,
             membership,
-            overviews: Overviews::default(),
+            overviews: OverviewPublishers::default(),
         }
     }
 
-    fn place(&self) -> Result<Arc<Member>, ApiError> {
-        member_of(&self.membership)
+    fn member(&self) -> Result<Arc<Member>, ApiError> {
+        current_member(&self.membership)
     }
 }
 
@@ -52,7 +52,7 @@ impl ClusterService {
 impl Calls for ClusterService {
     async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
         let scope = scope_of(&request);
-        Ok(Response::new(status::status(&*self.place()?, &scope).await?))
+        Ok(Response::new(status::status(&*self.member()?, &scope).await?))
     }
 
     type WatchOverviewStream = BoxStream<'static, Result<Overview, Status>>;
@@ -61,17 +61,17 @@ impl Calls for ClusterService {
         &self,
         request: Request<WatchOverviewRequest>,
     ) -> Result<Response<Self::WatchOverviewStream>, Status> {
-        let (place, role) = (self.place()?, Caller::of(&request).role);
-        let backend = place.backend.clone().seen_by(scope_of(&request));
+        let (member, role) = (self.member()?, Caller::from_request(&request).role);
+        let backend = member.backend.clone().with_scope(scope_of(&request));
         let messages = self
             .overviews
-            .watch(place, backend.called_by(request.remote_addr()), role)?;
+            .watch(member, backend.with_client(request.remote_addr()), role)?;
         Ok(Response::new(messages))
     }
 
     async fn init(&self, _: Request<InitRequest>) -> Result<Response<ClusterStatus>, Status> {
-        let place = self.enrolment.found().await?;
-        Ok(Response::new(status::status(&place, &Scope::All).await?))
+        let member = self.enrolment.bootstrap().await?;
+        Ok(Response::new(status::status(&member, &Scope::All).await?))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<ClusterStatus>, Status> {
@@ -80,8 +80,8 @@ impl Calls for ClusterService {
             field: "invitation".to_owned(),
             problem: format!("is invalid: {problem}"),
         })?;
-        let place = self.enrolment.join(invitation).await?;
-        Ok(Response::new(status::status(&place, &Scope::All).await?))
+        let member = self.enrolment.join(invitation).await?;
+        Ok(Response::new(status::status(&member, &Scope::All).await?))
     }
 
     async fn create_token(
@@ -89,7 +89,7 @@ impl Calls for ClusterService {
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
         let CreateTokenRequest { valid_s, uses } = request.into_inner();
-        let (invitation, expires_at_ms) = tokens::create(&*self.place()?, valid_s, uses).await?;
+        let (invitation, expires_at_ms) = tokens::create(&*self.member()?, valid_s, uses).await?;
         Ok(Response::new(CreateTokenResponse {
             invitation: invitation.to_string(),
             expires_at_ms,
@@ -97,29 +97,29 @@ impl Calls for ClusterService {
     }
 
     async fn admit(&self, request: Request<AdmitRequest>) -> Result<Response<AdmitResponse>, Status> {
-        let remote = request.extensions().get::<Remote>();
+        let remote = request.extensions().get::<PeerInfo>();
         let is_encrypted = remote.is_some_and(|remote| remote.is_encrypted);
         // The answer has the key of the cluster.
         if !is_encrypted {
             return Err(Status::permission_denied("joining a cluster requires TLS"));
         }
-        Ok(Response::new(admit::admit(&*self.place()?, request.get_ref()).await?))
+        Ok(Response::new(admit::admit(&*self.member()?, request.get_ref()).await?))
     }
 
     async fn remove_host(&self, request: Request<RemoveHostRequest>) -> Result<Response<ClusterStatus>, Status> {
         let RemoveHostRequest { id, dead } = request.into_inner();
-        let place = self.place()?;
-        remove::remove(&place, &id, dead).await?;
-        Ok(Response::new(status::status(&place, &Scope::All).await?))
+        let member = self.member()?;
+        remove::remove(&member, &id, dead).await?;
+        Ok(Response::new(status::status(&member, &Scope::All).await?))
     }
 
     async fn rotate_authority(
         &self,
         _: Request<RotateAuthorityRequest>,
     ) -> Result<Response<RotateAuthorityResponse>, Status> {
-        let place = self.place()?;
+        let member = self.member()?;
         // A task of its own, so that it continues if the caller disconnects.
-        let rotating = task::spawn(async move { rotate::rotate(&place).await });
+        let rotating = task::spawn(async move { rotate::rotate(&member).await });
         let authority = rotating
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))??;
@@ -127,17 +127,17 @@ impl Calls for ClusterService {
     }
 
     async fn set_timings(&self, request: Request<SetTimingsRequest>) -> Result<Response<SetTimingsResponse>, Status> {
-        let place = self.place()?;
-        Ok(Response::new(timings::set(&place.backend, request.get_ref()).await?))
+        let member = self.member()?;
+        Ok(Response::new(timings::set(&member.backend, request.get_ref()).await?))
     }
 
     async fn set_ssh_keys(&self, request: Request<SetSshKeysRequest>) -> Result<Response<SetSshKeysResponse>, Status> {
-        let role = Caller::of(&request).role;
-        let keys = ssh_keys::set(&self.place()?.backend, role, request.get_ref()).await?;
+        let role = Caller::from_request(&request).role;
+        let keys = ssh_keys::set(&self.member()?.backend, role, request.get_ref()).await?;
         let ssh_keys = keys.into_iter().map(String::from).collect();
         let mut answer = Response::new(SetSshKeysResponse { ssh_keys });
         if *request.get_ref() == SetSshKeysRequest::default() {
-            answer.extensions_mut().insert(OnlyRead);
+            answer.extensions_mut().insert(ReadOnlyMarker);
         }
         Ok(answer)
     }
@@ -145,7 +145,7 @@ impl Calls for ClusterService {
     type BackupStream = BoxStream<'static, Result<BackupResponse, Status>>;
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
-        let store = chainfire::service::ClusterService::new(self.place()?.node.clone());
+        let store = chainfire::service::ClusterService::new(self.member()?.node.clone());
         let request = Request::new(chainfire::proto::BackupRequest {});
         let backup = store.backup(request).await;
         let backup = backup.map_err(|status| ApiError::from(error_from_status(&status, CallKind::Read)))?;

@@ -4,18 +4,18 @@ use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api::SetSshKeysRequest;
 use plasmavmc_store::{ClusterConfig, Key, Transaction};
-use plasmavmc_types::{Checks, CloudInit, Invalid, Role, SshKey};
+use plasmavmc_types::{CloudInit, Role, SshKey, ValidationError, Validator};
 
 use super::records::settings;
 
 /// Adds and removes keys, which only an admin may do, and returns those that there are now.
-pub async fn set(backend: &Backend, role: Role, asked: &SetSshKeysRequest) -> Result<Vec<SshKey>, ApiError> {
-    if role < Role::Admin && *asked != SetSshKeysRequest::default() {
+pub async fn set(backend: &Backend, role: Role, request: &SetSshKeysRequest) -> Result<Vec<SshKey>, ApiError> {
+    if role < Role::Admin && *request != SetSshKeysRequest::default() {
         return Err(Rejection::needs_admin("change the SSH keys of new VMs".to_owned()).into());
     }
-    let set = backend.change_to(|view| {
+    let set = backend.change_returning(|view| {
         let stored = settings(view)?;
-        let ssh_keys = changed(&stored.value.ssh_keys, asked)?;
+        let ssh_keys = updated_keys(&stored.value.ssh_keys, request)?;
         if ssh_keys == stored.value.ssh_keys {
             return Ok((None, ssh_keys));
         }
@@ -27,17 +27,17 @@ pub async fn set(backend: &Backend, role: Role, asked: &SetSshKeysRequest) -> Re
         Ok((Some(write), ssh_keys))
     });
     let ssh_keys = set.await?;
-    if *asked != SetSshKeysRequest::default() {
+    if *request != SetSshKeysRequest::default() {
         tracing::info!(keys = ssh_keys.len(), "updated the SSH keys for new VMs");
     }
     Ok(ssh_keys)
 }
 
-fn changed(before: &[SshKey], asked: &SetSshKeysRequest) -> Result<Vec<SshKey>, Invalid> {
-    let mut checks = Checks::of("SSH keys");
-    let stays = |key: &&SshKey| !asked.remove.iter().any(|removed| removed == key.as_str());
+fn updated_keys(before: &[SshKey], request: &SetSshKeysRequest) -> Result<Vec<SshKey>, ValidationError> {
+    let mut checks = Validator::new("SSH keys");
+    let stays = |key: &&SshKey| !request.remove.iter().any(|removed| removed == key.as_str());
     let mut keys: Vec<SshKey> = before.iter().filter(stays).cloned().collect();
-    for (index, text) in asked.add.iter().enumerate() {
+    for (index, text) in request.add.iter().enumerate() {
         let key = checks.take(&format!("add[{index}]"), SshKey::new(text.as_str()));
         keys.extend(key.filter(|key| !keys.contains(key)));
     }
@@ -47,7 +47,7 @@ fn changed(before: &[SshKey], asked: &SetSshKeysRequest) -> Result<Vec<SshKey>, 
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_api::played::Played;
+    use plasmavmc_api::simulated::Played;
 
     use super::*;
 
@@ -56,13 +56,13 @@ mod tests {
         let cluster = Played::of_hosts(1).await;
         let check = async |add: &[&str], remove: &[&str], expected: Option<&[&str]>| {
             let texts = |keys: &[&str]| keys.iter().map(ToString::to_string).collect::<Vec<String>>();
-            let asked = SetSshKeysRequest {
+            let request = SetSshKeysRequest {
                 add: texts(add),
                 remove: texts(remove),
             };
-            let keys = set(&cluster.backend, Role::Admin, &asked).await.ok();
+            let keys = set(&cluster.backend, Role::Admin, &request).await.ok();
             let keys = keys.map(|keys| keys.into_iter().map(String::from).collect::<Vec<String>>());
-            assert_eq!(keys, expected.map(texts), "{asked:?}");
+            assert_eq!(keys, expected.map(texts), "{request:?}");
         };
         let (me, bob) = ("ssh-ed25519 AAAA me@home", "ssh-rsa BBBB bob");
         check(&[], &[], Some(&[])).await;

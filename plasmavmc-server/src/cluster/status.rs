@@ -9,43 +9,43 @@ use plasmavmc_api::{ApiError, Member};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups;
 use plasmavmc_core::failover::protection;
-use plasmavmc_core::failover::protection::{Tolerance, Voter};
-use plasmavmc_core::view::{ClusterView, Heard, HostView};
+use plasmavmc_core::failover::protection::{FaultTolerance, Voter};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Unprotected};
-use plasmavmc_store::{Key, row};
+use plasmavmc_store::{Key, kv_key};
 use plasmavmc_types::VmState;
 
-use super::{reach, rotate};
+use super::{reachability, rotate};
 
 /// A quorum that takes longer to answer counts as none.
-const QUORUM_WITHIN: Duration = Duration::from_secs(2);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A commit that takes more than this part of a lease causes a warning. At four times that, a leader hands over.
-const SLOW_COMMIT_PART: f64 = 1.0 / 16.0;
+const SLOW_COMMIT_FRACTION: f64 = 1.0 / 16.0;
 
 /// What somebody who sees these VMs is told.
-pub async fn status(place: &Member, scope: &Scope) -> Result<ClusterStatus, ApiError> {
+pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatus, ApiError> {
     use chainfire::proto::cluster_server::Cluster as _;
-    let backend = &place.backend;
-    let confirmed = backend.kv.get(row(&Key::CONFIG), Consistency::Linearizable);
-    let has_quorum = match tokio::time::timeout(QUORUM_WITHIN, confirmed).await {
-        Ok(Ok(answer)) => backend.reached(answer.revision).await.is_ok(),
+    let backend = &local_member.backend;
+    let confirmed = backend.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
+    let has_quorum = match tokio::time::timeout(QUORUM_TIMEOUT, confirmed).await {
+        Ok(Ok(answer)) => backend.wait_for_revision(answer.revision).await.is_ok(),
         Ok(Err(_)) | Err(_) => false,
     };
     let request = tonic::Request::new(chainfire::proto::StatusRequest {});
-    let store = MemberService::new(place.node.clone())
+    let store = MemberService::new(local_member.node.clone())
         .status(request)
         .await
         .map_err(|status| chainfire::wire::error_from_status(&status, CallKind::Read))?
         .into_inner();
-    let witnesses = backend.cache.read(reach::witnesses);
-    let answering = reach::answering(&place.node, &witnesses).await;
-    let commit_latency_ms = place.commits.average_ms();
-    let mut status = backend.look(|view, heard| {
-        let mut status = of_view(view, heard);
-        status.members = members(view, heard, &store);
+    let witnesses = backend.cache.read(reachability::witness_addresses);
+    let answering = reachability::reachable_members(&local_member.node, &witnesses).await;
+    let commit_latency_ms = local_member.commits.average_ms();
+    let mut status = backend.read_with_heartbeats(|view, heartbeat_ages| {
+        let mut status = status_from_view(view, heartbeat_ages);
+        status.members = members(view, heartbeat_ages, &store);
         for member in &mut status.members {
             member.is_witness = witnesses.contains(&member.address);
             member.is_reachable |= answering.contains(&member.address);
@@ -53,7 +53,7 @@ pub async fn status(place: &Member, scope: &Scope) -> Result<ClusterStatus, ApiE
         let leader = status.members.iter().find(|member| member.role == "leader");
         status.leader = leader.map(|member| member.name.clone()).unwrap_or_default();
         status.answered_by = view.host_name(backend.host);
-        protect(&mut status, scope, view, heard, *backend.voters.borrow());
+        add_protection_status(&mut status, scope, view, heartbeat_ages, *backend.voters.borrow());
         if scope.is_limited() {
             // The warnings of hosts may name any VM.
             status.warnings.clear();
@@ -67,9 +67,9 @@ pub async fn status(place: &Member, scope: &Scope) -> Result<ClusterStatus, ApiE
     status.version = env!("CARGO_PKG_VERSION").to_owned();
     status.commit_latency_ms = commit_latency_ms;
     let mut warnings = store_warnings(&status, &store.problem, &store.repaired);
-    let full_disk = place.commits.full_disk();
+    let full_disk = local_member.commits.disk_full_error();
     warnings.extend(full_disk.map(|error| format!("changes are blocked: {error}")));
-    warnings.extend(rotate::warning(place).await);
+    warnings.extend(rotate::warning(local_member).await);
     warnings.append(&mut status.warnings);
     let unreadable = backend.cache.unreadable();
     let unreadable = unreadable.iter().filter(|_| !scope.is_limited());
@@ -83,17 +83,17 @@ pub async fn status(place: &Member, scope: &Scope) -> Result<ClusterStatus, ApiE
     Ok(status)
 }
 
-fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
+fn status_from_view(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> ClusterStatus {
     let mut warnings = Vec::new();
-    let mut hosts_alive = 0;
+    let mut hosts_online = 0;
     for (id, host) in known_hosts(view) {
-        let shown = visible::host(view, heard, *id);
+        let shown = visible::host(view, heartbeat_ages, *id);
         let name = view.host_name(*id);
         match shown.state {
-            HostState::Alive => hosts_alive += 1,
+            HostState::Alive => hosts_online += 1,
             HostState::Witness => {}
             HostState::New => warnings.push(format!("host {name} has not come online yet")),
-            HostState::Silent | HostState::Fenced if shown.is_away() => {}
+            HostState::Silent | HostState::Fenced if shown.is_planned_offline() => {}
             HostState::Silent | HostState::Fenced => warnings.push(format!("host {name}: {}", shown.reason)),
         }
         let facts = host
@@ -102,25 +102,25 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
             .flat_map(|heartbeat| &heartbeat.value.facts.warnings);
         warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
-    warnings.extend(mixed_versions(view));
+    warnings.extend(version_skew_warning(view));
     let problems = backups::problems(view, plasmavmc_store::clock::wall_ms()).into_values();
     let problems = problems.chain(plasmavmc_core::snapshots::problems(view).into_values());
     warnings.extend(problems.map(|problem| problem.text));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
-    let shown = vms.iter().map(|(id, _)| visible::vm(view, heard, **id).state);
+    let shown = vms.iter().map(|(id, _)| visible::vm(view, heartbeat_ages, **id).state);
     ClusterStatus {
-        hosts_alive,
-        hosts: number(known_hosts(view).filter(|(_, host)| !host.is_witness()).count()),
-        witnesses: number(known_hosts(view).filter(|(_, host)| host.is_witness()).count()),
-        vms: number(vms.len()),
-        vms_running: number(shown.filter(|state| *state == VmState::Running).count()),
+        hosts_online,
+        hosts: saturating_u32(known_hosts(view).filter(|(_, host)| !host.is_witness()).count()),
+        witnesses: saturating_u32(known_hosts(view).filter(|(_, host)| host.is_witness()).count()),
+        vms: saturating_u32(vms.len()),
+        vms_running: saturating_u32(shown.filter(|state| *state == VmState::Running).count()),
         revision: view.revision,
         warnings,
         ..ClusterStatus::default()
     }
 }
 
-fn mixed_versions(view: &ClusterView) -> Option<String> {
+fn version_skew_warning(view: &ClusterView) -> Option<String> {
     let versions =
         known_hosts(view).filter_map(|(id, host)| Some((*id, &host.heartbeat.as_ref()?.value.facts.version)));
     let versions: Vec<_> = versions.collect();
@@ -137,35 +137,41 @@ fn mixed_versions(view: &ClusterView) -> Option<String> {
 }
 
 /// What a failure would cost.
-fn protect(status: &mut ClusterStatus, scope: &Scope, view: &ClusterView, heard: &Heard, voters: usize) {
-    let coverage = backups::coverage(view, |vm| scope.sees(view, vm));
+fn add_protection_status(
+    status: &mut ClusterStatus,
+    scope: &Scope,
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    voters: usize,
+) {
+    let coverage = backups::coverage(view, |vm| scope.can_see(view, vm));
     status.backups = Some(plasmavmc_proto::api::BackupCoverage {
         vms: coverage.vms,
         backed_up: coverage.backed_up,
-        known_to_boot: coverage.known_to_boot,
+        restore_tested: coverage.boot_tested,
         oldest_at_ms: coverage.oldest_ms,
         oldest_booted_at_ms: coverage.oldest_booted_ms,
     });
     status.heartbeat_ms = view.timings().heartbeat_ms;
-    status.other_timings = super::timings::behind(view);
+    status.other_timings = super::timings::outdated_hosts(view);
     status.freeze_after_ms = view.timings().freeze_after_ms;
     status.failover_after_ms = view.timings().failover_after_ms;
-    let leases = protection::leased(view).into_iter().map(|(host, vms)| HostLease {
+    let leases = protection::leased_vms(view).into_iter().map(|(host, vms)| HostLease {
         host: view.host_name(host),
-        leased_vms: number(vms.len()),
-        left_ms: protection::lease_left_ms(view, heard, host),
+        leased_vms: saturating_u32(vms.len()),
+        left_ms: protection::lease_left_ms(view, heartbeat_ages, host),
     });
     status.leases = leases.collect();
-    let mut unprotected = protection::unprotected(view, voters);
-    unprotected.retain(|told| scope.sees(view, told.vm));
-    let mut losses = protection::losses(view, heard);
+    let mut unprotected = protection::unprotected_vms(view, voters);
+    unprotected.retain(|entry| scope.can_see(view, entry.vm));
+    let mut losses = protection::capacity_shortfalls(view, heartbeat_ages);
     for loss in &mut losses {
-        loss.homeless.retain(|vm| scope.sees(view, *vm));
+        loss.unplaceable.retain(|vm| scope.can_see(view, *vm));
     }
     // The cluster waits some seconds before it gives a host up. The user need not.
     let is_late = |name: &str| {
         view.host_named(name)
-            .and_then(|host| heard.ago_ms.get(&host))
+            .and_then(|host| heartbeat_ages.age_ms.get(&host))
             .is_some_and(|ago_ms| *ago_ms > view.timings().heartbeat_ms * 5 / 2)
     };
     let voting = status.members.iter().filter(|member| member.role != "learner");
@@ -175,30 +181,30 @@ fn protect(status: &mut ClusterStatus, scope: &Scope, view: &ClusterView, heard:
             is_online: member.is_reachable && !is_late(&member.name),
         })
         .collect();
-    status.tolerance = Some(shown_tolerance(
+    status.tolerance = Some(tolerance_to_api(
         view,
         protection::tolerance(&voting, &unprotected, &losses),
     ));
-    let unprotected = unprotected.into_iter().map(|told| Unprotected {
-        vm: view.vm_name(told.vm),
-        host: view.host_name(told.host),
-        reason: told.why,
+    let unprotected = unprotected.into_iter().map(|entry| Unprotected {
+        vm: view.vm_name(entry.vm),
+        host: view.host_name(entry.host),
+        reason: entry.reason,
     });
     status.unprotected = unprotected.collect();
     let losses = losses.into_iter().map(|loss| HostLoss {
         host: view.host_name(loss.host),
-        homeless: loss.homeless.iter().map(|vm| view.vm_name(*vm)).collect(),
+        unplaceable: loss.unplaceable.iter().map(|vm| view.vm_name(*vm)).collect(),
     });
     status.losses = losses.collect();
 }
 
-fn shown_tolerance(view: &ClusterView, tolerance: Tolerance) -> FailureTolerance {
+fn tolerance_to_api(view: &ClusterView, tolerance: FaultTolerance) -> FailureTolerance {
     let (verdict, hosts, vms) = match tolerance {
-        Tolerance::Tolerant => (Verdict::Tolerant, Vec::new(), Vec::new()),
-        Tolerance::TooFewVoters => (Verdict::TooFewVoters, Vec::new(), Vec::new()),
-        Tolerance::VotersOffline(hosts) => (Verdict::VotersOffline, hosts, Vec::new()),
-        Tolerance::Unprotected(vms) => (Verdict::UnprotectedVms, Vec::new(), vms),
-        Tolerance::NoCapacity(loss) => (Verdict::NoCapacity, vec![view.host_name(loss.host)], loss.homeless),
+        FaultTolerance::Tolerant => (Verdict::Tolerant, Vec::new(), Vec::new()),
+        FaultTolerance::TooFewVoters => (Verdict::TooFewVoters, Vec::new(), Vec::new()),
+        FaultTolerance::VotersOffline(hosts) => (Verdict::VotersOffline, hosts, Vec::new()),
+        FaultTolerance::UnprotectedVms(vms) => (Verdict::UnprotectedVms, Vec::new(), vms),
+        FaultTolerance::NoCapacity(loss) => (Verdict::NoCapacity, vec![view.host_name(loss.host)], loss.unplaceable),
     };
     FailureTolerance {
         verdict: verdict.into(),
@@ -211,12 +217,17 @@ fn known_hosts(view: &ClusterView) -> impl Iterator<Item = (&plasmavmc_types::Ho
     view.hosts.iter().filter(|(_, host)| host.record.is_some())
 }
 
-fn members(view: &ClusterView, heard: &Heard, store: &chainfire::proto::StatusResponse) -> Vec<ClusterMember> {
+fn members(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    store: &chainfire::proto::StatusResponse,
+) -> Vec<ClusterMember> {
     let own = store.member.as_ref().map_or(0, |member| member.id);
-    let is_heard = |address: &str| {
+    let is_alive = |address: &str| {
         known_hosts(view).any(|(id, host)| {
             let own = host.record.as_ref().and_then(|record| record.value.cluster_address());
-            own.is_some_and(|own| own.as_str() == address) && visible::host(view, heard, *id).state == HostState::Alive
+            own.is_some_and(|own| own.as_str() == address)
+                && visible::host(view, heartbeat_ages, *id).state == HostState::Alive
         })
     };
     let role = |member: &chainfire::proto::Member| match member.id == store.leader_id {
@@ -232,7 +243,7 @@ fn members(view: &ClusterView, heard: &Heard, store: &chainfire::proto::StatusRe
             name: member.name.clone(),
             address: member.address.clone(),
             role: role(member).to_owned(),
-            is_reachable: member.id == own || is_heard(&member.address),
+            is_reachable: member.id == own || is_alive(&member.address),
             is_witness: false,
         })
         .collect()
@@ -274,7 +285,7 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     let silent = voters.iter().filter(|member| member.is_witness && !member.is_reachable);
     warnings.extend(silent.map(|member| format!("witness {} is unreachable", member.name)));
     let lease_ms = status.freeze_after_ms as f64;
-    if status.commit_latency_ms > lease_ms * SLOW_COMMIT_PART {
+    if status.commit_latency_ms > lease_ms * SLOW_COMMIT_FRACTION {
         warnings.push(format!(
             "a change takes {:.0} ms to commit, and a lease lasts {lease_ms:.0} ms: the disks or the network of the \
              voters are too slow",
@@ -289,7 +300,7 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     warnings
 }
 
-fn number(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 

@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use uuid::Uuid;
 
-use super::{ClusterService, Enrolment, Starter, rotate, tokens};
+use super::{ClusterService, Enrolment, MemberStarter, rotate, tokens};
 use crate::config::Config;
-use crate::serve::identity_of;
+use crate::serve::load_identity;
 
 struct Server {
     enrolment: Arc<Enrolment>,
@@ -39,21 +39,21 @@ impl Server {
         let dir = ["--dir", directory.path().to_str().unwrap()];
         let config = Config::load([&line[..], &dir[..]].concat()).unwrap();
         let stop = CancellationToken::new();
-        let starter = Starter {
-            identity: identity_of(&config).unwrap(),
+        let starter = MemberStarter {
+            identity: load_identity(&config).unwrap(),
             config,
             kvm: None,
             raft: tokio::runtime::Handle::current(),
             control: tokio::runtime::Handle::current(),
             store_metrics: Arc::default(),
-            streams: stop.clone(),
+            stop_streams: stop.clone(),
         };
         let enrolment = Arc::new(Enrolment::new(starter, listens));
         let service = Arc::new(ClusterService::new(Arc::clone(&enrolment)));
         let routes = add_cluster_service(Routes::default(), service, 1 << 20).into_axum_router();
         tokio::spawn(serve_connections(
             listener,
-            enrolment.accepts(),
+            enrolment.accept_mode(),
             routes,
             10,
             stop.clone(),
@@ -84,7 +84,7 @@ impl Server {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_nothing() {
     let (first, second, third) = tokio::join!(Server::start("h1"), Server::start("h2"), Server::start("h3"));
-    let place = first.enrolment.found().await.unwrap();
+    let place = first.enrolment.bootstrap().await.unwrap();
     let (invitation, _) = tokens::create(&place, 0, 1).await.unwrap();
 
     let stranger = Invitation {
@@ -127,7 +127,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
     second.enrolment.join(invitation.clone()).await.unwrap();
     assert_eq!(
         second.authority().unwrap().fingerprint(),
-        place.keys.shown().fingerprint()
+        place.keys.active().fingerprint()
     );
     let refused = third.refused(&invitation).await;
     assert!(refused.contains("no uses left"), "{refused}");
@@ -140,11 +140,11 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_reaches_all_hosts_and_invitations_of_before_give_it_to_nobody() {
     let (first, second, third) = tokio::join!(Server::start("h1"), Server::start("h2"), Server::start("h3"));
-    let place = first.enrolment.found().await.unwrap();
+    let place = first.enrolment.bootstrap().await.unwrap();
     let (invitation, _) = tokens::create(&place, 0, 2).await.unwrap();
     second.enrolment.join(invitation.clone()).await.unwrap();
     rotate::rotate(&place).await.unwrap();
-    let new = place.keys.shown().fingerprint();
+    let new = place.keys.active().fingerprint();
     assert_ne!(new, invitation.authority);
     for server in [&first, &second] {
         assert_eq!(server.authority().unwrap().fingerprint(), new);
@@ -168,14 +168,14 @@ async fn a_new_key_reaches_all_hosts_and_invitations_of_before_give_it_to_nobody
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_was_removed_gets_nothing_from_the_store_and_writes_nothing() {
     let server = Server::start("h1").await;
-    let place = server.enrolment.found().await.unwrap();
-    let authority = place.keys.shown();
+    let place = server.enrolment.bootstrap().await.unwrap();
+    let authority = place.keys.active();
     let (_, port) = place.node.options().advertise.rsplit_once(':').unwrap();
     let address = format!("127.0.0.1:{port}");
     let removed = HostId::from_uuid(Uuid::from_u128(9));
     for (host, is_refused) in [(removed, true), (place.backend.host, false)] {
         let options = ConnectOptions {
-            tls: Some(authority.host_tls(host, &[]).unwrap().connects),
+            tls: Some(authority.host_tls(host, &[]).unwrap().client_config),
             ..ConnectOptions::default()
         };
         let channel = connect(&address, &options).unwrap();
@@ -195,11 +195,11 @@ async fn a_host_that_was_removed_gets_nothing_from_the_store_and_writes_nothing(
 #[tokio::test(flavor = "multi_thread")]
 async fn the_key_of_an_interrupted_replacement_is_not_kept() {
     let server = Server::start("h1").await;
-    let place = server.enrolment.found().await.unwrap();
-    let begun = rotate::offer(&place).await.unwrap();
+    let place = server.enrolment.bootstrap().await.unwrap();
+    let begun = rotate::distribute_authority(&place).await.unwrap();
     let key = rotate::rotate(&place).await.unwrap();
     assert_ne!(key, begun);
-    assert_eq!(place.keys.shown().fingerprint().to_string(), key);
+    assert_eq!(place.keys.active().fingerprint().to_string(), key);
     server.ends().await;
 }
 
@@ -208,11 +208,11 @@ async fn a_new_cluster_does_not_take_the_keys_of_one_that_its_host_has_left() {
     let server = Server::start("h1").await;
     let left = Authority::generate().unwrap();
     left.save(&server.directory.path().join("tls")).unwrap();
-    let place = server.enrolment.found().await.unwrap();
-    assert_ne!(place.keys.shown().fingerprint(), left.fingerprint());
+    let place = server.enrolment.bootstrap().await.unwrap();
+    assert_ne!(place.keys.active().fingerprint(), left.fingerprint());
     assert_eq!(
         server.authority().unwrap().fingerprint(),
-        place.keys.shown().fingerprint()
+        place.keys.active().fingerprint()
     );
     server.ends().await;
 }

@@ -10,7 +10,7 @@ use chainfire::node::Node;
 use plasmavmc_api::{ApiError, Backend, ClusterError};
 use plasmavmc_core::terms;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::visible::seconds;
+use plasmavmc_core::vms::visible::format_duration;
 use plasmavmc_proto::api::{ClusterTimings, HostTimings, SetTimingsRequest, SetTimingsResponse};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ClusterConfig, Key, Transaction};
@@ -19,41 +19,44 @@ use plasmavmc_types::{Decision, Timings, TimingsFields};
 use super::records::settings;
 
 /// The kind of the recorded decision.
-const KIND: &str = "timings";
+const DECISION_KIND: &str = "timings";
 
 /// Changes the given timings. A request for the current values changes nothing.
-pub async fn set(backend: &Backend, asked: &SetTimingsRequest) -> Result<SetTimingsResponse, ApiError> {
-    let changed = backend.change_to(|view| {
+pub async fn set(backend: &Backend, request: &SetTimingsRequest) -> Result<SetTimingsResponse, ApiError> {
+    let changed = backend.change_returning(|view| {
         let stored = settings(view)?;
         let before = stored.value.timings;
-        let after = with(before, asked)?;
+        let after = merge_request(before, request)?;
         if after == before {
             return Ok((None, (before, after)));
         }
-        all_can_follow(view)?;
+        check_hosts_report_timings(view)?;
         let config = ClusterConfig {
             timings: after,
             ..stored.value
         };
         let write = Transaction::new().expect(Key::CONFIG, stored.revision).put(config);
-        Ok((Some(write.because(decided(&before, &after))), (before, after)))
+        Ok((
+            Some(write.with_decision(change_decision(&before, &after))),
+            (before, after),
+        ))
     });
     let (before, after) = changed.await?;
     if after != before {
-        tracing::info!("{}", decided(&before, &after).text);
+        tracing::info!("{}", change_decision(&before, &after).text);
     }
     Ok(SetTimingsResponse {
-        before: Some(shown(&before)),
-        after: Some(shown(&after)),
+        before: Some(to_api(&before)),
+        after: Some(to_api(&after)),
     })
 }
 
 /// Passes the timings on to this server's member of the store, until the cache stops.
-pub async fn pace_store(cache: Cache, node: Node) {
+pub async fn sync_store_timings(cache: Cache, node: Node) {
     let mut revision = cache.revision();
     loop {
         if let Ok(stored) = cache.read(settings) {
-            node.set_pace(stored.value.timings.store_pace());
+            node.set_timing_scale(stored.value.timings.store_timeout_factor());
         }
         if revision.changed().await.is_err() {
             return;
@@ -62,34 +65,34 @@ pub async fn pace_store(cache: Cache, node: Node) {
 }
 
 /// Timings that are not given stay as they are.
-fn with(before: Timings, asked: &SetTimingsRequest) -> Result<Timings, ApiError> {
+fn merge_request(before: Timings, request: &SetTimingsRequest) -> Result<Timings, ApiError> {
     let after = Timings::new(TimingsFields {
-        heartbeat_ms: asked.heartbeat_ms.unwrap_or(before.heartbeat_ms),
-        freeze_after_ms: asked.freeze_after_ms.unwrap_or(before.freeze_after_ms),
-        failover_after_ms: asked.failover_after_ms.unwrap_or(before.failover_after_ms),
+        heartbeat_ms: request.heartbeat_ms.unwrap_or(before.heartbeat_ms),
+        freeze_after_ms: request.freeze_after_ms.unwrap_or(before.freeze_after_ms),
+        failover_after_ms: request.failover_after_ms.unwrap_or(before.failover_after_ms),
     });
     Ok(after?)
 }
 
 /// A host whose version does not report its timings might keep a longer lease than the cluster knows of.
-fn all_can_follow(view: &ClusterView) -> Result<(), ApiError> {
+fn check_hosts_report_timings(view: &ClusterView) -> Result<(), ApiError> {
     let is_older = |host: &plasmavmc_core::view::HostView| {
         let session = host.session.as_ref();
-        host.record.is_some() && session.is_some_and(|session| session.value.is_open()) && !terms::says_them(host)
+        host.record.is_some() && session.is_some_and(|session| session.value.is_open()) && !terms::reports_terms(host)
     };
     let older = view.hosts.iter().find(|(_, host)| is_older(host));
     match older {
         None => Ok(()),
         Some((id, _)) => {
             let host = view.host_name(*id);
-            Err(ClusterError::HostSaysNoTimings { host }.into())
+            Err(ClusterError::TimingsUnsupported { host }.into())
         }
     }
 }
 
-fn decided(before: &Timings, after: &Timings) -> Decision {
+fn change_decision(before: &Timings, after: &Timings) -> Decision {
     let changed = |name: &str, before: u64, after: u64| {
-        let (was, is) = (seconds(before), seconds(after));
+        let (was, is) = (format_duration(before), format_duration(after));
         (before != after).then(|| format!("{name} {is} (was {was})"))
     };
     let changes = [
@@ -100,7 +103,7 @@ fn decided(before: &Timings, after: &Timings) -> Decision {
     let changes: Vec<String> = changes.into_iter().flatten().collect();
     Decision {
         at_ms: wall_ms(),
-        kind: KIND.to_owned(),
+        kind: DECISION_KIND.to_owned(),
         vm: None,
         host: None,
         text: format!("cluster timings changed: {}", changes.join("; ")),
@@ -108,7 +111,7 @@ fn decided(before: &Timings, after: &Timings) -> Decision {
     }
 }
 
-fn shown(timings: &Timings) -> ClusterTimings {
+fn to_api(timings: &Timings) -> ClusterTimings {
     ClusterTimings {
         heartbeat_ms: timings.heartbeat_ms,
         freeze_after_ms: timings.freeze_after_ms,
@@ -117,30 +120,30 @@ fn shown(timings: &Timings) -> ClusterTimings {
 }
 
 /// Hosts whose last heartbeat was sent under other timings than the current ones.
-pub fn behind(view: &ClusterView) -> Vec<HostTimings> {
+pub fn outdated_hosts(view: &ClusterView) -> Vec<HostTimings> {
     let is_behind = |host: &plasmavmc_core::view::HostView| {
         let session = host.session.as_ref();
         host.record.is_some()
             && session.is_some_and(|session| session.value.is_open())
-            && terms::is_under_others(view, host)
+            && terms::has_outdated_terms(view, host)
     };
     let behind = view.hosts.iter().filter(|(_, host)| is_behind(host));
-    let told = behind.filter_map(|(id, host)| {
-        let told = terms::Terms::told_by(&host.heartbeat.as_ref()?.value);
+    let reported = behind.filter_map(|(id, host)| {
+        let reported = terms::LeaseTerms::from_heartbeat(&host.heartbeat.as_ref()?.value);
         Some(HostTimings {
             host: view.host_name(*id),
-            freeze_after_ms: told.lease_ms,
-            failover_after_ms: told.failover_ms,
+            freeze_after_ms: reported.lease_ms,
+            failover_after_ms: reported.failover_ms,
         })
     });
-    told.collect()
+    reported.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use plasmavmc_api::played::Played;
+    use plasmavmc_api::simulated::Played;
     use tonic::Code;
     use tonic_types::StatusExt;
 
@@ -167,7 +170,7 @@ mod tests {
     }
 
     fn decisions(cluster: &Played) -> Vec<String> {
-        let is_ours = |decision: &&plasmavmc_core::view::Stored<Decision>| decision.value.kind == KIND;
+        let is_ours = |decision: &&plasmavmc_core::view::Stored<Decision>| decision.value.kind == DECISION_KIND;
         cluster.cache.read(|view| {
             let decisions = view.decisions.values().filter(is_ours);
             decisions.map(|decision| decision.value.text.clone()).collect()
@@ -177,15 +180,15 @@ mod tests {
     #[tokio::test]
     async fn what_is_asked_for_is_changed_and_told_of_once() {
         let cluster = Played::of_hosts(3).await;
-        let asked = asked(None, Some(2500), Some(4000));
+        let request = asked(None, Some(2500), Some(4000));
         // 2.5 s does not fit a heartbeat interval of 1 s.
-        let refused = set(&cluster.backend, &asked).await.unwrap_err();
+        let refused = set(&cluster.backend, &request).await.unwrap_err();
         assert!(matches!(refused, ApiError::Invalid(_)), "{refused}");
-        let asked = SetTimingsRequest {
+        let request = SetTimingsRequest {
             heartbeat_ms: Some(500),
-            ..asked
+            ..request
         };
-        let changed = set(&cluster.backend, &asked).await.unwrap();
+        let changed = set(&cluster.backend, &request).await.unwrap();
         assert_eq!(changed.before, Some(timings(1000, 4000, 6000)));
         assert_eq!(changed.after, Some(timings(500, 2500, 4000)));
         let stored = cluster.cache.config().unwrap();
@@ -198,7 +201,7 @@ mod tests {
             ]
         );
         // A repeated request writes nothing.
-        let again = set(&cluster.backend, &asked).await.unwrap();
+        let again = set(&cluster.backend, &request).await.unwrap();
         assert_eq!((again.before, again.after), (changed.after, changed.after));
         assert_eq!(cluster.cache.config().unwrap().revision, stored.revision);
         assert_eq!(decisions(&cluster).len(), 1);
@@ -208,8 +211,8 @@ mod tests {
     async fn timings_that_do_not_fit_are_refused_with_every_rule() {
         let cluster = Played::of_hosts(3).await;
         let before = cluster.cache.config().unwrap();
-        let check = async |asked: SetTimingsRequest, fields: &[&str]| {
-            let refused = set(&cluster.backend, &asked).await.unwrap_err();
+        let check = async |request: SetTimingsRequest, fields: &[&str]| {
+            let refused = set(&cluster.backend, &request).await.unwrap_err();
             let status = tonic::Status::from(refused);
             assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
             let violations = status
@@ -242,22 +245,22 @@ mod tests {
     #[tokio::test]
     async fn hosts_that_heartbeat_under_other_timings_are_named_until_they_do_not() {
         let cluster = Played::of_hosts(2).await;
-        assert_eq!(cluster.cache.read(behind), []);
+        assert_eq!(cluster.cache.read(outdated_hosts), []);
         // Simulated hosts always report the initial timings of a cluster.
         set(&cluster.backend, &asked(None, None, Some(7000))).await.unwrap();
-        let behind_now = cluster.cache.read(behind);
-        let told = |host: &str| HostTimings {
+        let behind_now = cluster.cache.read(outdated_hosts);
+        let reported = |host: &str| HostTimings {
             host: host.to_owned(),
             freeze_after_ms: 4000,
             failover_after_ms: 6000,
         };
         assert_eq!(behind_now.len(), 2, "{behind_now:?}");
         assert!(
-            behind_now.contains(&told("h1")) && behind_now.contains(&told("h2")),
+            behind_now.contains(&reported("h1")) && behind_now.contains(&reported("h2")),
             "{behind_now:?}"
         );
         set(&cluster.backend, &asked(None, None, Some(6000))).await.unwrap();
-        assert_eq!(cluster.cache.read(behind), []);
+        assert_eq!(cluster.cache.read(outdated_hosts), []);
     }
 
     #[tokio::test]
@@ -279,10 +282,10 @@ mod tests {
         let host = view.hosts.entry(samples::host_id(2)).or_default();
         host.record = Some(plasmavmc_core::view::Stored::new(samples::host_record(), 1));
         host.heartbeat = Some(plasmavmc_core::view::Stored::new(samples::heartbeat(1), 3));
-        assert!(all_can_follow(&view).is_ok(), "it has no session");
+        assert!(check_hosts_report_timings(&view).is_ok(), "it has no session");
         let host = view.hosts.entry(samples::host_id(2)).or_default();
         host.session = Some(plasmavmc_core::view::Stored::new(samples::session(1), 2));
-        let refused = all_can_follow(&view).unwrap_err();
+        let refused = check_hosts_report_timings(&view).unwrap_err();
         assert!(refused.to_string().contains("host alpha"), "{refused}");
     }
 }

@@ -3,14 +3,14 @@
 //! ```text
 //!   settings   every setting, declared once
 //!   sources    the command line, variables and the file, checked together: every mistake at once, with its place
-//!   owner      the user that QEMU runs as
+//!   run_as     the user that QEMU runs as
 //! ```
 //! This module checks the settings against each other, and builds a [`Config`].
 //!
 //! Must never: start with a setting it does not understand.
 
 mod name;
-mod owner;
+mod run_as;
 mod settings;
 mod sources;
 
@@ -24,10 +24,10 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use plasmavmc_identity::Invitation;
 use plasmavmc_types::{Address, PoolName};
 
-pub use name::CalledName;
+pub use name::ServerAlias;
 pub use settings::{Command, LogSettings, PoolKind, PoolSettings, RecoverFlags};
 use settings::{FileSettings, ServerSettings, Settings, VmSettings};
-use sources::Values;
+use sources::RawSettings;
 
 const SYSTEM_FILE: &str = "/etc/plasmavmc/server.toml";
 const SYSTEM_STATE: &str = "/var/lib/plasmavmc";
@@ -59,7 +59,7 @@ pub struct Config {
     /// Where the other servers reach it, likewise.
     pub cluster_advertise: Option<Address>,
     pub directories: Directories,
-    pub beginning: Beginning,
+    pub startup_mode: StartupMode,
 }
 
 /// The directories of a server.
@@ -85,17 +85,21 @@ impl Directories {
         self.chainfire.join("identity.json").exists()
     }
 
-    /// `is_alone`: the command line asks to keep everything in `dir`.
-    fn of(settings: &Settings, is_alone: bool) -> Self {
+    /// `is_self_contained`: the command line asks to keep everything in `dir`.
+    fn from_settings(settings: &Settings, is_self_contained: bool) -> Self {
         let state = settings.server.dir.clone().unwrap_or_else(|| SYSTEM_STATE.into());
-        let usual_run = if is_alone { state.join("run") } else { SYSTEM_RUN.into() };
-        let run = settings.vms.run_dir.clone().unwrap_or(usual_run);
+        let default_run = if is_self_contained {
+            state.join("run")
+        } else {
+            SYSTEM_RUN.into()
+        };
+        let run = settings.vms.run_dir.clone().unwrap_or(default_run);
         Self {
             chainfire: state.join("chainfire"),
             tls: state.join("tls"),
             vms: run.join("vms"),
             instance: state.join("instance"),
-            guard: if is_alone { &state } else { &run }.join("guard"),
+            guard: if is_self_contained { &state } else { &run }.join("guard"),
             state,
             run,
         }
@@ -104,7 +108,7 @@ impl Directories {
 
 /// What a server does at its start if it belongs to no cluster. A member continues in its cluster instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Beginning {
+pub enum StartupMode {
     /// Waits for `plasmavmc cluster init` or `cluster join`.
     Wait,
     Init,
@@ -113,25 +117,25 @@ pub enum Beginning {
 
 impl Config {
     /// The default name of a host: its system's host name, as far as that is valid.
-    pub fn usual_name() -> String {
-        name::own_name()
+    pub fn default_name() -> String {
+        name::default_host_name()
     }
 
     /// Loads the settings from this command line, the variables and the file.
     pub fn load(line: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Self, ConfigError> {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
         let matches = settings::command_line().try_get_matches_from(&line);
-        let matches = matches.map_err(|error| without_secret(error, &line))?;
+        let matches = matches.map_err(|error| redact_invitation(error, &line))?;
         let command = match matches.subcommand_name() {
             Some(_) => Some(Command::from_arg_matches(&matches)?),
             None => None,
         };
-        let working = std::path::absolute(".").unwrap_or_default();
-        let (path, text) = file_of(&matches, &working)?;
-        let mut file = sources::File {
+        let working_dir = std::path::absolute(".").unwrap_or_default();
+        let (path, text) = read_config_file(&matches, &working_dir)?;
+        let mut file = sources::ConfigFile {
             path: &path,
             text: &text,
-            base: path.parent().unwrap_or(&working),
+            base: path.parent().unwrap_or(&working_dir),
             problems: Vec::new(),
         };
         let (declared, pool) = (
@@ -139,16 +143,16 @@ impl Config {
             <PoolSettings as clap::Args>::augment_args(clap::Command::new("pool")),
         );
         let (mut values, pools) = file.read(&declared, &pool);
-        values.extend(sources::from_flags(&matches, &declared, &working));
+        values.extend(sources::from_flags(&matches, &declared, &working_dir));
         // An empty name means the host name, as in an environment file that leaves it open.
         values.retain(|setting, given| setting != "name" || given.texts != [""]);
         let mut problems = file.problems;
-        let settings: Settings = sources::checked(&values, &mut problems)?;
-        let mut checks = Checks { values, problems };
-        let directories = Directories::of(&settings, matches.contains_id("dir"));
+        let settings: Settings = sources::parse_settings(&values, &mut problems)?;
+        let mut checks = ConfigValidator { values, problems };
+        let directories = Directories::from_settings(&settings, matches.contains_id("dir"));
         let pools = checks.pools(pools, &directories);
-        let (advertise, cluster_advertise) = checks.advertised(&settings.server);
-        let beginning = checks.beginning(&settings);
+        let (advertise, cluster_advertise) = checks.advertised_addresses(&settings.server);
+        let startup_mode = checks.startup_mode(&settings);
         if !checks.problems.is_empty() {
             return Err(ConfigError::Settings(checks.problems));
         }
@@ -163,13 +167,13 @@ impl Config {
             advertise,
             cluster_advertise,
             directories,
-            beginning,
+            startup_mode,
         })
     }
 }
 
 /// An invitation that was torn apart is several words, and clap would print the second one, which may be the secret.
-fn without_secret(error: clap::Error, line: &[OsString]) -> ConfigError {
+fn redact_invitation(error: clap::Error, line: &[OsString]) -> ConfigError {
     let joins = line.iter().any(|word| word.to_string_lossy().starts_with("--join"));
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
     // A misspelled flag may be shown.
@@ -185,11 +189,11 @@ fn without_secret(error: clap::Error, line: &[OsString]) -> ConfigError {
 }
 
 /// The settings file to use. One that was named must exist; the default ones need not.
-fn file_of(matches: &ArgMatches, working: &Path) -> Result<(PathBuf, String), ConfigError> {
+fn read_config_file(matches: &ArgMatches, working_dir: &Path) -> Result<(PathBuf, String), ConfigError> {
     let named = matches.get_one::<OsString>("config");
     let path = match (named, matches.get_one::<OsString>("dir")) {
-        (Some(file), _) => working.join(file),
-        (None, Some(dir)) => working.join(dir).join("server.toml"),
+        (Some(file), _) => working_dir.join(file),
+        (None, Some(dir)) => working_dir.join(dir).join("server.toml"),
         (None, None) => SYSTEM_FILE.into(),
     };
     match std::fs::read_to_string(&path) {
@@ -208,32 +212,38 @@ pub fn is_unspecified(address: &Listen) -> bool {
 }
 
 /// Checks settings that must fit each other.
-struct Checks {
-    values: Values,
+struct ConfigValidator {
+    values: RawSettings,
     problems: Vec<String>,
 }
 
-impl Checks {
-    fn refuse(&mut self, setting: &str, problem: impl std::fmt::Display) {
-        let place = match self.values.get(setting) {
-            Some(given) => given.place.clone(),
+impl ConfigValidator {
+    fn add_problem(&mut self, setting: &str, problem: impl std::fmt::Display) {
+        let origin = match self.values.get(setting) {
+            Some(given) => given.origin.clone(),
             None => format!("{setting} (default)"),
         };
-        self.problems.push(format!("{place}: {problem}"));
+        self.problems.push(format!("{origin}: {problem}"));
     }
 
     /// The addresses where clients and other servers reach this server, as far as the settings say them.
-    fn advertised(&mut self, server: &ServerSettings) -> (Option<Address>, Option<Address>) {
-        let (told, listen) = (&server.cluster_advertise, &server.cluster_listen);
+    fn advertised_addresses(&mut self, server: &ServerSettings) -> (Option<Address>, Option<Address>) {
+        let (configured, listen) = (&server.cluster_advertise, &server.cluster_listen);
         (
-            self.reachable("advertise", &server.advertise, "listen", &server.listen),
-            self.reachable("cluster_advertise", told, "cluster_listen", listen),
+            self.advertised_address("advertise", &server.advertise, "listen", &server.listen),
+            self.advertised_address("cluster_advertise", configured, "cluster_listen", listen),
         )
     }
 
     /// The advertised address, or else the one where the server listens, if that is a single one.
-    fn reachable(&mut self, setting: &str, told: &Option<Address>, other: &str, listen: &Listen) -> Option<Address> {
-        let (place, address) = match told {
+    fn advertised_address(
+        &mut self,
+        setting: &str,
+        configured: &Option<Address>,
+        other: &str,
+        listen: &Listen,
+    ) -> Option<Address> {
+        let (origin, address) = match configured {
             Some(address) => (setting, address.to_string()),
             // The address or its port is known once the server runs.
             None if listen.port() == 0 || is_unspecified(listen) => return None,
@@ -244,33 +254,36 @@ impl Checks {
                 "{address} is a wildcard address and cannot be advertised: specify an address \
                  that others can connect to, or omit this setting"
             );
-            self.refuse(place, problem);
+            self.add_problem(origin, problem);
             return None;
         }
-        address.parse().inspect_err(|invalid| self.refuse(place, invalid)).ok()
+        address
+            .parse()
+            .inspect_err(|invalid| self.add_problem(origin, invalid))
+            .ok()
     }
 
-    fn beginning(&mut self, settings: &Settings) -> Beginning {
+    fn startup_mode(&mut self, settings: &Settings) -> StartupMode {
         if settings.init && settings.server.witness {
             let problem = "a witness cannot create a cluster: use --init on a host that runs VMs";
-            self.refuse("witness", problem);
+            self.add_problem("witness", problem);
         }
         match &settings.join {
-            _ if settings.init => Beginning::Init,
-            Some(invitation) => Beginning::Join(invitation.clone()),
-            None => Beginning::Wait,
+            _ if settings.init => StartupMode::Init,
+            Some(invitation) => StartupMode::Join(invitation.clone()),
+            None => StartupMode::Wait,
         }
     }
 
     /// The pools of the file. A pool called default always exists.
-    fn pools(&mut self, tables: Vec<(String, Values)>, directories: &Directories) -> Vec<PoolSettings> {
+    fn pools(&mut self, tables: Vec<(String, RawSettings)>, directories: &Directories) -> Vec<PoolSettings> {
         let mut pools: Vec<PoolSettings> = Vec::new();
-        for (place, values) in tables {
-            match sources::checked::<PoolSettings>(&values, &mut self.problems) {
-                Err(_) => self.problems.push(format!("{place}: a pool needs a name and a path")),
+        for (origin, values) in tables {
+            match sources::parse_settings::<PoolSettings>(&values, &mut self.problems) {
+                Err(_) => self.problems.push(format!("{origin}: a pool needs a name and a path")),
                 Ok(pool) if pools.iter().any(|other| other.name == pool.name) => {
                     self.problems
-                        .push(format!("{place}: duplicate pool name {}", pool.name));
+                        .push(format!("{origin}: duplicate pool name {}", pool.name));
                 }
                 Ok(pool) => pools.push(pool),
             }

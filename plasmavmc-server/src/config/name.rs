@@ -6,15 +6,15 @@ use plasmavmc_types::Address;
 
 /// A name by which clients call a server: no scheme, no port.
 #[derive(Debug, Clone)]
-pub struct CalledName(String);
+pub struct ServerAlias(String);
 
-impl CalledName {
+impl ServerAlias {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl FromStr for CalledName {
+impl FromStr for ServerAlias {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
@@ -29,19 +29,19 @@ impl FromStr for CalledName {
 }
 
 /// The host name of this machine, as far as it is valid for a host in the cluster.
-pub fn own_name() -> String {
+pub fn default_host_name() -> String {
     let first = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let first = first.trim().to_lowercase();
     let first = first.split('.').next().unwrap_or_default();
-    let fit: String = first
+    let sanitized: String = first
         .chars()
         .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
         .collect();
-    let fit = fit.trim_matches('-');
-    let named = if fit.starts_with(|c: char| c.is_ascii_lowercase()) {
-        fit.to_owned()
+    let sanitized = sanitized.trim_matches('-');
+    let named = if sanitized.starts_with(|c: char| c.is_ascii_lowercase()) {
+        sanitized.to_owned()
     } else {
-        format!("host-{fit}").trim_end_matches('-').to_owned()
+        format!("host-{sanitized}").trim_end_matches('-').to_owned()
     };
     named
         .chars()

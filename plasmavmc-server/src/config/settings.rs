@@ -11,17 +11,17 @@ use std::path::PathBuf;
 use chainfire::transport::Address as Listen;
 use clap::builder::ValueParser;
 use clap::{Arg, CommandFactory, Subcommand, ValueHint, value_parser};
-use plasmavmc_guard::wire::Owner;
+use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_identity::Invitation;
-use plasmavmc_kvm::accel::Wanted;
-use plasmavmc_types::{Address, CardName, HostName, InstanceNonce, PoolName};
+use plasmavmc_kvm::accel::AccelSetting;
+use plasmavmc_types::{Address, HostName, InstanceNonce, InterfaceName, PoolName};
 
-use super::name::CalledName;
-use super::owner;
+use super::name::ServerAlias;
+use super::run_as;
 
 /// Runs virtual machines on this host as part of a PlasmaVMC cluster.
 #[derive(Debug, clap::Parser)]
-#[command(name = "plasmavmc-server", version, after_long_help = LESSON)]
+#[command(name = "plasmavmc-server", version, after_long_help = LONG_HELP)]
 pub struct Settings {
     /// Configuration file [default: server.toml in --dir, otherwise /etc/plasmavmc/server.toml, if
     /// it exists]
@@ -62,7 +62,7 @@ pub struct ServerSettings {
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:50051")]
     pub listen: Listen,
     /// Listen address for other servers. Only hosts of the same cluster can connect
-    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:50052", value_parser = with_port)]
+    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:50052", value_parser = parse_fixed_port)]
     pub cluster_listen: Listen,
     /// Address advertised to clients [default: the listen address; if that is a wildcard, the
     /// address from which this host joined its cluster, or that of the default route]
@@ -86,7 +86,7 @@ pub struct ServerSettings {
     /// own domain. IP addresses, the system host name and private names such as pve1.lan are always
     /// accepted; other names are rejected to prevent DNS rebinding
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    pub names: Vec<CalledName>,
+    pub names: Vec<ServerAlias>,
     /// Join as a witness, unless this host is already part of a cluster. A witness votes and can be
     /// leader but runs no VMs, so that a two-host cluster survives a host failure. QEMU is not
     /// required: --join INVITATION --witness
@@ -121,7 +121,7 @@ pub struct VmSettings {
     pub guest_agent: PathBuf,
     /// Accelerator: auto (detect KVM with a small test guest), kvm or tcg
     #[arg(long, value_name = "WHICH", default_value = "auto")]
-    pub accel: Wanted,
+    pub accel: AccelSetting,
     /// Memory reserved for the server, the guard and the page cache, not allocated to VMs
     #[arg(long, value_name = "MIB", default_value = "512")]
     pub reserve_memory_mb: u64,
@@ -136,8 +136,8 @@ pub struct VmSettings {
     pub memory_percent: u32,
     /// User to run QEMU as, if the server runs as root. With this option, VMs with disks or images
     /// cannot start
-    #[arg(long, value_name = "USER", value_parser = owner::find)]
-    pub run_as: Option<Owner>,
+    #[arg(long, value_name = "USER", value_parser = run_as::find)]
+    pub run_as: Option<ProcessOwner>,
     /// Parent cgroup (v2) for the per-VM cgroups
     #[arg(long, value_name = "DIR")]
     pub cgroup: Option<PathBuf>,
@@ -162,7 +162,7 @@ pub struct FileSettings {
 #[derive(Debug, clap::Args)]
 pub struct LogSettings {
     /// Log level: error, warn, info, debug or trace, globally or per module
-    #[arg(long = "log", default_value = DEFAULT_FILTER, value_parser = log_filter)]
+    #[arg(long = "log", default_value = DEFAULT_FILTER, value_parser = parse_log_filter)]
     pub filter: String,
     /// Log in JSON format, one object per line
     #[arg(long = "log-json")]
@@ -195,23 +195,23 @@ pub enum PoolKind {
 pub enum Command {
     /// Create a new cluster from this member after the old cluster has permanently lost its
     /// majority
-    #[command(after_help = RECOVER_LESSON)]
+    #[command(after_help = RECOVER_HELP)]
     Recover(RecoverFlags),
     /// Kill all VMs on this host immediately, as the last step before it powers off
-    #[command(after_help = END_LESSON)]
+    #[command(after_help = END_VMS_HELP)]
     EndVms,
     /// Confirm that this hardware replaces the host's previous hardware, which is powered off
-    #[command(after_help = TAKE_OVER_LESSON)]
+    #[command(after_help = TAKE_OVER_HELP)]
     TakeOver {
         /// ID of the previous instance, from the server log
         instance: InstanceNonce,
     },
     /// Add this host's network card to a bridge, so that the host and its VMs in lan can reach each
     /// other
-    #[command(after_help = BRIDGE_LESSON)]
+    #[command(after_help = BRIDGE_HELP)]
     SetupBridge {
         /// The network card [default: that of the default route]
-        card: Option<CardName>,
+        card: Option<InterfaceName>,
         /// Print all commands and file changes without applying them
         #[arg(long)]
         dry_run: bool,
@@ -245,19 +245,19 @@ pub fn command_line() -> clap::Command {
             true => arg.value_parser(ValueParser::os_string()),
             false => arg,
         };
-        let variable = variable(&arg);
+        let variable = env_var_name(&arg);
         // clap needs such names for the lifetime of the program.
         arg.env(&*variable.leak())
     })
 }
 
 /// The environment variable that corresponds to the flag.
-pub fn variable(arg: &Arg) -> String {
+pub fn env_var_name(arg: &Arg) -> String {
     let flag = arg.get_long().unwrap_or_default();
     format!("PLASMAVMC_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-fn with_port(text: &str) -> Result<Listen, String> {
+fn parse_fixed_port(text: &str) -> Result<Listen, String> {
     match text.parse::<Listen>() {
         Ok(address) if address.port() == 0 => {
             Err("port 0 is not allowed: the cluster requires a fixed port for this server".to_owned())
@@ -266,19 +266,19 @@ fn with_port(text: &str) -> Result<Listen, String> {
     }
 }
 
-fn log_filter(text: &str) -> Result<String, tracing_subscriber::filter::ParseError> {
+fn parse_log_filter(text: &str) -> Result<String, tracing_subscriber::filter::ParseError> {
     tracing_subscriber::EnvFilter::try_new(text).map(|_| text.to_owned())
 }
 
 /// Messages of the libraries below the store are logged only on request.
 const DEFAULT_FILTER: &str = "info,openraft=off,chunked_wal=warn,raft_log=warn";
 
-const END_LESSON: &str = "\
+const END_VMS_HELP: &str = "\
 The unit plasmavmc-guests does this at every shutdown, after the guests had time to power off. To do it manually, run 'plasmavmc host prepare-shutdown --this-host' first. Otherwise, a running server starts the VMs again:
 
   plasmavmc-server end-vms --dir ~/vms";
 
-const TAKE_OVER_LESSON: &str = "\
+const TAKE_OVER_HELP: &str = "\
 After a reboot, the server identifies its host by the mainboard and network cards. If too many of them have changed, it starts no VMs: the disk could be a clone, and the original host could still be running the same VMs. The log then shows this command. Make sure that the original is powered off, run the command, and restart the server. VMs and disks are not changed:
 
   plasmavmc-server take-over 3f0c9a52-6c1e-4a38-9f5e-0d6b7a1c2e4f
@@ -286,19 +286,19 @@ After a reboot, the server identifies its host by the mainboard and network card
 
 If the server was started with --dir, add it here, too.";
 
-const BRIDGE_LESSON: &str = "\
+const BRIDGE_HELP: &str = "\
 Connections of this host stay open, and no VM is stopped. If the gateway or the majority of the cluster does not respond, the change is rolled back automatically within 4 seconds, even if this command is killed or its terminal is closed. Change one host at a time:
 
   sudo plasmavmc-server setup-bridge --dry-run
   sudo plasmavmc-server setup-bridge";
 
-const RECOVER_LESSON: &str = "\
+const RECOVER_HELP: &str = "\
 Stop the server first. Use the same addresses as before, in server.toml or as flags before 'recover':
 
   plasmavmc-server recover --dir ~/vms
   plasmavmc-server --cluster-advertise 10.0.0.1:50052 recover --backup store.backup --dir ~/vms";
 
-const LESSON: &str = "\
+const LONG_HELP: &str = "\
 Create a single-host cluster, without root:
 
   plasmavmc-server --dir ~/vms --init

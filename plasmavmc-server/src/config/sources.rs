@@ -14,66 +14,71 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, ValueHint};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::settings::variable;
+use super::settings::env_var_name;
 
 /// The text of a setting, and where it was given.
 #[derive(Debug)]
-pub struct Given {
+pub struct RawSetting {
     /// The flag, the variable, or the line of the file.
-    pub place: String,
+    pub origin: String,
     pub texts: Vec<OsString>,
 }
 
 /// Values by the names of their settings.
-pub type Values = BTreeMap<String, Given>;
+pub type RawSettings = BTreeMap<String, RawSetting>;
 
 /// The values of flags and variables. Relative paths start in the working directory.
-pub fn from_flags(matches: &ArgMatches, declared: &Command, working: &Path) -> Values {
-    let mut values = Values::new();
+pub fn from_flags(matches: &ArgMatches, declared: &Command, working_dir: &Path) -> RawSettings {
+    let mut values = RawSettings::new();
     for arg in declared.get_arguments() {
         let name = arg.get_id().as_str();
-        let place = match matches.value_source(name) {
+        let origin = match matches.value_source(name) {
             Some(ValueSource::CommandLine) => format!("--{}", arg.get_long().unwrap_or_default()),
-            Some(ValueSource::EnvVariable) => variable(arg),
+            Some(ValueSource::EnvVariable) => env_var_name(arg),
             _ => continue,
         };
         let texts = matches.get_raw(name).into_iter().flatten();
-        let texts = texts.map(|text| located(arg, working, text.to_owned())).collect();
-        values.insert(name.to_owned(), Given { place, texts });
+        let texts = texts
+            .map(|text| resolve_path(arg, working_dir, text.to_owned()))
+            .collect();
+        values.insert(name.to_owned(), RawSetting { origin, texts });
     }
     values
 }
 
 /// The settings file. Relative paths in it start in its directory.
-pub struct File<'a> {
+pub struct ConfigFile<'a> {
     pub path: &'a Path,
     pub text: &'a str,
     pub base: &'a Path,
     pub problems: Vec<String>,
 }
 
-impl File<'_> {
+impl ConfigFile<'_> {
     /// The values of its sections, and each `[[pool]]` with its place.
-    pub fn read(&mut self, declared: &Command, pool: &Command) -> (Values, Vec<(String, Values)>) {
-        let (mut values, mut pools) = (Values::new(), Vec::new());
+    pub fn read(&mut self, declared: &Command, pool: &Command) -> (RawSettings, Vec<(String, RawSettings)>) {
+        let (mut values, mut pools) = (RawSettings::new(), Vec::new());
         let (root, errors) = DeTable::parse_recoverable(self.text);
         for error in errors {
-            self.refuse(error.span().unwrap_or_default(), error.message());
+            self.add_problem(error.span().unwrap_or_default(), error.message());
         }
         for (name, value) in root.get_ref() {
             let heading = format!("[{}]", name.get_ref());
             let of_section = |arg: &&Arg| arg.get_help_heading() == Some(heading.as_str());
             let settings: Vec<&Arg> = declared.get_arguments().filter(of_section).collect();
             match value.get_ref() {
-                DeValue::Table(table) if !settings.is_empty() => values.extend(self.table(&heading, &settings, table)),
+                DeValue::Table(table) if !settings.is_empty() => {
+                    values.extend(self.read_table(&heading, &settings, table))
+                }
                 DeValue::Array(tables)
                     if name.get_ref() == "pool" && tables.iter().all(|table| table.get_ref().is_table()) =>
                 {
                     let settings: Vec<&Arg> = pool.get_arguments().collect();
                     for table in tables {
-                        let place = self.place(table.span());
+                        let origin = self.origin(table.span());
                         let table = table.get_ref().as_table().into_iter();
-                        pools.extend(table.map(|table| (place.clone(), self.table("[[pool]]", &settings, table))));
+                        pools
+                            .extend(table.map(|table| (origin.clone(), self.read_table("[[pool]]", &settings, table))));
                     }
                 }
                 _ => {
@@ -83,20 +88,20 @@ impl File<'_> {
                         "unknown section {heading}; expected one of {} or [[pool]]",
                         sections.join(", ")
                     );
-                    self.refuse(name.span(), &problem);
+                    self.add_problem(name.span(), &problem);
                 }
             }
         }
         (values, pools)
     }
 
-    fn table(&mut self, heading: &str, settings: &[&Arg], table: &DeTable<'_>) -> Values {
-        let mut values = Values::new();
+    fn read_table(&mut self, heading: &str, settings: &[&Arg], table: &DeTable<'_>) -> RawSettings {
+        let mut values = RawSettings::new();
         for (key, value) in table {
             let name = key.get_ref().as_ref();
             let Some(arg) = settings.iter().find(|arg| arg.get_id() == name) else {
                 let known: Vec<&str> = settings.iter().map(|arg| arg.get_id().as_str()).collect();
-                self.refuse(
+                self.add_problem(
                     key.span(),
                     &format!(
                         "unknown setting {name} in {heading}; expected one of {}",
@@ -105,10 +110,10 @@ impl File<'_> {
                 );
                 continue;
             };
-            let place = format!("{}: {name}", self.place(value.span()));
+            let origin = format!("{}: {name}", self.origin(value.span()));
             let texts = self.texts(value).into_iter();
-            let texts = texts.map(|text| located(arg, self.base, text.into())).collect();
-            values.insert(name.to_owned(), Given { place, texts });
+            let texts = texts.map(|text| resolve_path(arg, self.base, text.into())).collect();
+            values.insert(name.to_owned(), RawSetting { origin, texts });
         }
         values
     }
@@ -123,19 +128,19 @@ impl File<'_> {
         }
     }
 
-    fn place(&self, span: Range<usize>) -> String {
+    fn origin(&self, span: Range<usize>) -> String {
         let line = self.text[..span.start].matches('\n').count() + 1;
         format!("{}:{line}", self.path.display())
     }
 
-    fn refuse(&mut self, span: Range<usize>, problem: &str) {
-        self.problems.push(format!("{}: {problem}", self.place(span)));
+    fn add_problem(&mut self, span: Range<usize>, problem: &str) {
+        self.problems.push(format!("{}: {problem}", self.origin(span)));
     }
 }
 
 /// Makes a path independent of where it was given. The plain name of a program stays, to be searched for as a shell
 /// does.
-fn located(arg: &Arg, base: &Path, text: OsString) -> OsString {
+fn resolve_path(arg: &Arg, base: &Path, text: OsString) -> OsString {
     match arg.get_value_hint() {
         // Joined to a directory, it would mean that directory.
         _ if text.is_empty() => text,
@@ -147,11 +152,11 @@ fn located(arg: &Arg, base: &Path, text: OsString) -> OsString {
 
 /// Builds the settings from these values. An invalid value is reported and replaced by its default, so that the rest
 /// can be checked.
-pub fn checked<T: Args>(values: &Values, problems: &mut Vec<String>) -> Result<T, clap::Error> {
+pub fn parse_settings<T: Args>(values: &RawSettings, problems: &mut Vec<String>) -> Result<T, clap::Error> {
     let mut command = T::augment_args(Command::new("settings"));
-    for (name, Given { place, texts }) in values {
+    for (name, RawSetting { origin, texts }) in values {
         command = command.mut_arg(name, |arg| {
-            let mut refusals: Vec<String> = texts.iter().filter_map(|text| refusal(&arg, text)).collect();
+            let mut refusals: Vec<String> = texts.iter().filter_map(|text| value_error(&arg, text)).collect();
             if texts.len() != 1 && !matches!(arg.get_action(), ArgAction::Append) {
                 refusals.push("expected a single value".to_owned());
             }
@@ -160,7 +165,7 @@ pub fn checked<T: Args>(values: &Values, problems: &mut Vec<String>) -> Result<T
                 let texts = texts.iter().map(|text| &*text.clone().leak());
                 return arg.required(false).value_delimiter(None).default_values(texts);
             }
-            problems.extend(refusals.iter().map(|refusal| format!("{place}: {refusal}")));
+            problems.extend(refusals.iter().map(|refusal| format!("{origin}: {refusal}")));
             arg
         });
     }
@@ -168,7 +173,7 @@ pub fn checked<T: Args>(values: &Values, problems: &mut Vec<String>) -> Result<T
 }
 
 /// Why a setting cannot have this value, according to its parser.
-fn refusal(arg: &Arg, text: &OsStr) -> Option<String> {
+fn value_error(arg: &Arg, text: &OsStr) -> Option<String> {
     let value = Arg::new("value").value_parser(arg.get_value_parser().clone());
     let alone = Command::new("")
         .no_binary_name(true)

@@ -1,7 +1,7 @@
 //! Mistakes in settings, and the errors they cause.
 
 use plasmavmc_identity::Authority;
-use plasmavmc_types::CardName;
+use plasmavmc_types::InterfaceName;
 
 use super::*;
 
@@ -61,7 +61,7 @@ fn one_directory_holds_everything_by_default() {
     assert_eq!(config.directories.guard, dir.join("guard"));
     assert_eq!(config.pools.len(), 1);
     assert_eq!(config.pools[0].path, dir.join("pools/default"));
-    assert_eq!(config.beginning, Beginning::Wait);
+    assert_eq!(config.startup_mode, StartupMode::Wait);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn an_installed_host_keeps_what_tells_its_boots_apart_when_it_is_booted() {
 fn a_bridge_gets_the_card_that_is_named() {
     let command = |line: &[&str]| Site::new("").load(line).unwrap().command;
     let named = command(&["setup-bridge", "enp3s0", "--dry-run"]);
-    let is_named = |card: &Option<CardName>| card.as_ref().is_some_and(|card| card.as_str() == "enp3s0");
+    let is_named = |card: &Option<InterfaceName>| card.as_ref().is_some_and(|card| card.as_str() == "enp3s0");
     assert!(
         matches!(&named, Some(Command::SetupBridge { card, dry_run: true }) if is_named(card)),
         "{named:?}"
@@ -125,8 +125,8 @@ fn flags_count_more_than_the_file() {
     assert_eq!(config.server.listen.to_string(), "127.0.0.1:2000");
     assert_eq!(config.advertise.unwrap().as_str(), "127.0.0.1:2000");
     assert_eq!(config.server.name.unwrap().as_str(), "filed");
-    assert_eq!(config.vms.accel, plasmavmc_kvm::accel::Wanted::Tcg);
-    assert_eq!(config.beginning, Beginning::Init);
+    assert_eq!(config.vms.accel, plasmavmc_kvm::accel::AccelSetting::Tcg);
+    assert_eq!(config.startup_mode, StartupMode::Init);
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn joining_needs_a_whole_invitation() {
         check("", &["--join", wrong], &["--join: the invitation is incomplete"]);
     }
     let config = Site::new("").load(&["--join", &whole]).unwrap();
-    assert_eq!(config.beginning, Beginning::Join(whole.parse().unwrap()));
+    assert_eq!(config.startup_mode, StartupMode::Join(whole.parse().unwrap()));
 }
 
 #[test]

@@ -11,37 +11,37 @@ use plasmavmc_store::{Cache, Key, Transaction, commit};
 use tokio::time::Instant;
 
 /// Keys per transaction, because the size of a transaction is limited.
-const AT_ONCE: usize = 200;
+const BATCH_SIZE: usize = 200;
 /// Number of decisions that are kept for people to read.
-pub(super) const DECISIONS_KEPT: usize = 1000;
+pub(super) const MAX_DECISIONS: usize = 1000;
 // Decisions also record why VMs wait. Those entries must not fill the history.
-const _: () = assert!(plasmavmc_core::plan::MOST_NOTED * 2 <= DECISIONS_KEPT);
+const _: () = assert!(plasmavmc_core::plan::MAX_WAIT_DECISIONS * 2 <= MAX_DECISIONS);
 /// A repeated request gets the same answer as the first one for this long,
-const REQUESTS_KEPT_MS: u64 = 24 * 3600 * 1000;
+const REQUEST_RETENTION_MS: u64 = 24 * 3600 * 1000;
 /// or until there are more requests than this.
-pub(super) const REQUESTS_KEPT: usize = 20_000;
+pub(super) const MAX_REQUESTS: usize = 20_000;
 /// For this long, an expired token can be distinguished from one that never existed.
-const TOKENS_KEPT_MS: u64 = 24 * 3600 * 1000;
+const TOKEN_RETENTION_MS: u64 = 24 * 3600 * 1000;
 /// Number of calls that are kept to see who did what. Refused ones are counted separately: anybody can cause them.
-pub(super) const CALLS_KEPT: usize = 5000;
-pub(super) const REFUSALS_KEPT: usize = 1000;
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+pub(super) const MAX_AUDITED_CALLS: usize = 5000;
+pub(super) const MAX_AUDITED_REFUSALS: usize = 1000;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Housekeeping {
     /// When to look for old requests, tokens and audit records; at once if unset.
-    looks_at: Option<Instant>,
+    next_sweep: Option<Instant>,
 }
 
 impl Housekeeping {
     pub async fn run(&mut self, kv: &dyn Kv, cache: &Cache, now_ms: u64) {
         delete(kv, cache.read(old_decisions)).await;
         let now = Instant::now();
-        if self.looks_at.is_none_or(|at| at <= now) {
+        if self.next_sweep.is_none_or(|at| at <= now) {
             let (requests, tokens) = cache.read(|view| (old_requests(view, now_ms), old_tokens(view, now_ms)));
-            let calls = cache.read(old_calls);
-            let has_more = [&requests, &tokens, &calls].iter().any(|old| old.len() == AT_ONCE);
-            self.looks_at = (!has_more).then(|| now + LOOK_EVERY);
+            let calls = cache.read(old_audit_records);
+            let has_more = [&requests, &tokens, &calls].iter().any(|old| old.len() == BATCH_SIZE);
+            self.next_sweep = (!has_more).then(|| now + SWEEP_INTERVAL);
             delete(kv, requests).await;
             delete(kv, tokens).await;
             delete(kv, calls).await;
@@ -50,45 +50,45 @@ impl Housekeeping {
 }
 
 /// Keys to delete, with the revisions at which they were read.
-type Old = Vec<(Key, u64)>;
+type ExpiredKeys = Vec<(Key, u64)>;
 
-fn old_decisions(view: &ClusterView) -> Old {
-    let surplus = view.decisions.len().saturating_sub(DECISIONS_KEPT);
-    let oldest = view.decisions.iter().take(surplus.min(AT_ONCE));
+fn old_decisions(view: &ClusterView) -> ExpiredKeys {
+    let surplus = view.decisions.len().saturating_sub(MAX_DECISIONS);
+    let oldest = view.decisions.iter().take(surplus.min(BATCH_SIZE));
     oldest
         .map(|(id, decision)| (Key::Decision(*id), decision.revision))
         .collect()
 }
 
 /// Requests that are too old, and the oldest ones if there are too many.
-fn old_requests(view: &ClusterView, now_ms: u64) -> Old {
-    let surplus = view.requests.len().saturating_sub(REQUESTS_KEPT);
-    let before_ms = now_ms.saturating_sub(REQUESTS_KEPT_MS);
+fn old_requests(view: &ClusterView, now_ms: u64) -> ExpiredKeys {
+    let surplus = view.requests.len().saturating_sub(MAX_REQUESTS);
+    let before_ms = now_ms.saturating_sub(REQUEST_RETENTION_MS);
     let mut by_age: Vec<_> = view.requests.iter().collect();
     by_age.sort_unstable_by_key(|(id, request)| (request.value.at_ms, *id));
     let old = by_age.into_iter().enumerate();
     old.take_while(|(index, (_, request))| *index < surplus || request.value.at_ms < before_ms)
-        .take(AT_ONCE)
+        .take(BATCH_SIZE)
         .map(|(_, (id, request))| (Key::Request(id.clone()), request.revision))
         .collect()
 }
 
-fn old_tokens(view: &ClusterView, now_ms: u64) -> Old {
+fn old_tokens(view: &ClusterView, now_ms: u64) -> ExpiredKeys {
     let tokens = view.tokens.iter();
-    let expired = tokens.filter(|(_, token)| token.value.expires_at_ms.saturating_add(TOKENS_KEPT_MS) < now_ms);
+    let expired = tokens.filter(|(_, token)| token.value.expires_at_ms.saturating_add(TOKEN_RETENTION_MS) < now_ms);
     let old = expired.map(|(id, token)| (Key::Token(id.clone()), token.revision));
     let logins = view
         .logins
         .iter()
         .filter(|(_, login)| login.value.expires_at_ms < now_ms);
     let logins = logins.map(|(id, login)| (Key::Login(id.clone()), login.revision));
-    old.chain(logins).take(AT_ONCE).collect()
+    old.chain(logins).take(BATCH_SIZE).collect()
 }
 
-fn old_calls(view: &ClusterView) -> Old {
+fn old_audit_records(view: &ClusterView) -> ExpiredKeys {
     let refused = view.audit.values().filter(|record| record.value.is_refused()).count();
-    let mut refusals_left = refused.saturating_sub(REFUSALS_KEPT);
-    let mut calls_left = (view.audit.len() - refused).saturating_sub(CALLS_KEPT);
+    let mut refusals_left = refused.saturating_sub(MAX_AUDITED_REFUSALS);
+    let mut calls_left = (view.audit.len() - refused).saturating_sub(MAX_AUDITED_CALLS);
     let old = view.audit.iter().filter(|(_, record)| {
         let left = match record.value.is_refused() {
             true => &mut refusals_left,
@@ -98,12 +98,12 @@ fn old_calls(view: &ClusterView) -> Old {
         *left = left.saturating_sub(1);
         is_old
     });
-    old.take(AT_ONCE)
+    old.take(BATCH_SIZE)
         .map(|(id, record)| (Key::Audit(*id), record.revision))
         .collect()
 }
 
-async fn delete(kv: &dyn Kv, old: Old) {
+async fn delete(kv: &dyn Kv, old: ExpiredKeys) {
     if old.is_empty() {
         return;
     }

@@ -23,35 +23,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
-use plasmavmc_core::failover::liveness::gap_ms;
+use plasmavmc_core::failover::liveness::max_commit_gap_ms;
 use plasmavmc_types::HostId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use step::{StepReport, step};
-pub use uptimes::OtherMembers;
+pub use step::{StepReport, execute_plan};
+pub use uptimes::PeerProbe;
 
 use housekeeping::Housekeeping;
 use plasmavmc_store::clock::{millis, wall_ms};
-use plasmavmc_store::{Cache, Key, row, task};
+use plasmavmc_store::{Cache, Key, kv_key, task};
 
 /// Changes within this time are handled together.
-const TOGETHER: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 /// Interval of checks without a change, because deadlines and pauses expire without one.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const PLAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for the store and the cache to show what was committed.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failure of the store.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The other members, which a controller asks in addition to the store.
 #[derive(Debug, Clone)]
-pub struct Others {
+pub struct ControllerPeers {
     /// This server's host, which is not asked.
-    pub own: HostId,
-    pub members: Arc<dyn OtherMembers>,
+    pub local_host: HostId,
+    pub members: Arc<dyn PeerProbe>,
 }
 
 /// A running controller.
@@ -66,33 +66,33 @@ impl Controller {
         kv: Arc<dyn Kv>,
         cache: Cache,
         leadership: watch::Receiver<bool>,
-        others: Others,
+        others: ControllerPeers,
         stop: CancellationToken,
     ) -> Self {
-        let known = uptimes::Known::new();
+        let known = uptimes::SharedUptimes::new();
         let members = Arc::clone(&others.members);
         // In the task of the controller, so that it stops when a step blocks its thread or panics.
         let pulse = async move {
             loop {
-                members.pulse();
-                tokio::time::sleep(LOOK_EVERY).await;
+                members.report_alive();
+                tokio::time::sleep(PLAN_INTERVAL).await;
             }
         };
-        let asking = uptimes::Asking {
-            own: others.own,
+        let poller = uptimes::UptimePoller {
+            local_host: others.local_host,
             cache: cache.clone(),
             members: others.members,
             leadership: leadership.clone(),
-            known: known.clone(),
+            shared: known.clone(),
         };
-        let lead = Lead {
+        let lead = ControlLoop {
             kv,
             cache,
             leadership,
             uptimes: known,
         };
         let task = task::spawn(async move {
-            let both = async { tokio::join!(lead.run(), asking.run()) };
+            let both = async { tokio::join!(lead.run(), poller.run()) };
             tokio::select! {
                 _ = stop.run_until_cancelled(both) => {}
                 () = pulse => {}
@@ -102,69 +102,69 @@ impl Controller {
     }
 
     /// Waits until the controller has ended, after `stop` was cancelled.
-    pub async fn ended(self) {
+    pub async fn join(self) {
         // A panic of the task has already been reported.
         let _ = self.task.await;
     }
 }
 
-struct Lead {
+struct ControlLoop {
     kv: Arc<dyn Kv>,
     cache: Cache,
     leadership: watch::Receiver<bool>,
-    uptimes: uptimes::Known,
+    uptimes: uptimes::SharedUptimes,
 }
 
-impl Lead {
+impl ControlLoop {
     /// Returns when the sender of `leadership` is dropped.
     async fn run(mut self) {
         while self.leadership.wait_for(|leads| *leads).await.is_ok() {
             let mut leadership = self.leadership.clone();
             tokio::select! {
-                () = self.lead() => {}
+                () = self.run_as_leader() => {}
                 _ = leadership.wait_for(|leads| !leads) => tracing::info!("this server is no longer the leader"),
             }
         }
     }
 
-    async fn lead(&self) {
+    async fn run_as_leader(&self) {
         tracing::info!("this server is now the leader, starting the controller");
         let leads_since = Instant::now();
         let mut revision = self.cache.revision();
-        let mut timer = interval(LOOK_EVERY);
+        let mut timer = interval(PLAN_INTERVAL);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut housekeeping = Housekeeping::default();
-        let mut seen = 0;
+        let mut last_revision = 0;
         // When the last read that a majority confirmed was sent.
         let mut confirmed: Option<Instant> = None;
         loop {
-            if self.somebody_is_silent() {
-                seen = 0;
+            if self.any_host_silent() {
+                last_revision = 0;
             }
-            let asked = (seen == 0).then(Instant::now);
+            let asked = (last_revision == 0).then(Instant::now);
             // The view must show everything that was committed before this term, and everything that this controller
             // committed.
-            if let Err(problem) = self.catch_up(seen).await {
+            if let Err(problem) = self.catch_up(last_revision).await {
                 tracing::warn!(problem, "the controller is waiting for the store");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             confirmed = asked.or(confirmed);
             let began = Instant::now();
             revision.borrow_and_update();
             let now_ms = wall_ms();
-            let planned = self.cache.look(began, |view, mut heard| {
-                heard.leading_for_ms = Some(millis(began - leads_since));
-                heard.contact.quorum_ago_ms = confirmed.map(|at| millis(began - at));
-                let own = heard.contact.heard_since_revision;
-                heard.contact.heard_since_revision = self.uptimes.lowest(own, view, began);
-                plasmavmc_core::plan::plan(view, &heard, now_ms)
+            let planned = self.cache.read_with_heartbeats(began, |view, mut heartbeat_ages| {
+                heartbeat_ages.leading_for_ms = Some(millis(began - leads_since));
+                heartbeat_ages.contact.quorum_age_ms = confirmed.map(|at| millis(began - at));
+                let own = heartbeat_ages.contact.listening_since_revision;
+                heartbeat_ages.contact.listening_since_revision = self.uptimes.lowest_revision(own, view, began);
+                plasmavmc_core::plan::plan(view, &heartbeat_ages, now_ms)
             });
-            let report = step(&*self.kv, planned).await;
+            let report = execute_plan(&*self.kv, planned).await;
             housekeeping.run(&*self.kv, &self.cache, now_ms).await;
-            seen = report.revision;
+            last_revision = report.revision;
             if report.failed > 0 {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             tokio::select! {
@@ -172,7 +172,7 @@ impl Lead {
                     if changed.is_err() {
                         return;
                     }
-                    sleep_until(began + TOGETHER).await;
+                    sleep_until(began + DEBOUNCE).await;
                 }
                 _ = timer.tick() => {}
             }
@@ -181,25 +181,25 @@ impl Lead {
 
     /// Whether a host is silent and may have to be given up. In that case, this server has to confirm first that it
     /// still leads.
-    fn somebody_is_silent(&self) -> bool {
-        self.cache.look(Instant::now(), |view, heard| {
+    fn any_host_silent(&self) -> bool {
+        self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
             let is_open = |host: &HostId| {
                 let session = view.hosts.get(host).and_then(|known| known.session.as_ref());
                 session.is_some_and(|session| session.value.is_open())
             };
             let mut open = view.hosts.keys().filter(|host| is_open(host));
-            let late_ms = gap_ms(&view.timings());
-            open.any(|host| heard.ago_ms.get(host).is_none_or(|ago_ms| *ago_ms > late_ms))
+            let late_ms = max_commit_gap_ms(&view.timings());
+            open.any(|host| heartbeat_ages.age_ms.get(host).is_none_or(|ago_ms| *ago_ms > late_ms))
         })
     }
 
     /// Waits until the view shows a revision; 0: everything that was committed up to now.
     async fn catch_up(&self, revision: u64) -> Result<(), String> {
-        let wanted = match revision {
+        let target = match revision {
             0 => {
                 let asked = timeout(
-                    CATCH_UP_WITHIN,
-                    self.kv.get(row(&Key::CONFIG), Consistency::Linearizable),
+                    CATCH_UP_TIMEOUT,
+                    self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable),
                 )
                 .await;
                 let answer = asked.map_err(|_| "the store did not respond".to_owned())?;
@@ -207,7 +207,7 @@ impl Lead {
             }
             revision => revision,
         };
-        let reached = self.cache.reached(wanted, CATCH_UP_WITHIN).await;
+        let reached = self.cache.wait_for_revision(target, CATCH_UP_TIMEOUT).await;
         reached.map_err(|error| error.to_string())
     }
 }

@@ -6,7 +6,7 @@ use plasmavmc_core::plan::ControlAction;
 use plasmavmc_store::{WriteError, commit, failpoint};
 
 /// Number of concurrent transactions: enough that many creations share the store's syncs.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_COMMITS: usize = 32;
 
 /// Result of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -23,16 +23,16 @@ pub struct StepReport {
 }
 
 /// Executes each action as one transaction, several at a time. The actions do not affect each other.
-pub async fn step(kv: &dyn Kv, planned: Vec<ControlAction>) -> StepReport {
+pub async fn execute_plan(kv: &dyn Kv, planned: Vec<ControlAction>) -> StepReport {
     let commits = planned.into_iter().map(|action| async move {
         let committed = commit(kv, action.change.clone());
-        let outcome = match failpoint::of_control(action.kind) {
+        let outcome = match failpoint::for_control_action(action.kind) {
             Some(step) => step.around(committed).await,
             None => committed.await,
         };
         (action, outcome)
     });
-    let mut commits = stream::iter(commits).buffer_unordered(AT_ONCE);
+    let mut commits = stream::iter(commits).buffer_unordered(MAX_CONCURRENT_COMMITS);
     let mut report = StepReport::default();
     while let Some((action, outcome)) = commits.next().await {
         match outcome {
@@ -40,19 +40,19 @@ pub async fn step(kv: &dyn Kv, planned: Vec<ControlAction>) -> StepReport {
                 report.done += 1;
                 report.decisions += usize::from(action.change.decision.is_some());
                 report.revision = report.revision.max(committed.revision);
-                note(&action);
+                log_decision(&action);
             }
-            Err(WriteError::Raced) => report.raced += 1,
+            Err(WriteError::Conflict) => report.raced += 1,
             Err(error) => {
                 report.failed += 1;
-                tracing::warn!(%error, kind = action.kind.word(), vm = ?action.vm, "failed to execute an action");
+                tracing::warn!(%error, kind = action.kind.as_str(), vm = ?action.vm, "failed to execute an action");
             }
         }
     }
     report
 }
 
-fn note(action: &ControlAction) {
+fn log_decision(action: &ControlAction) {
     if let Some(decision) = &action.change.decision {
         tracing::info!(kind = decision.kind, vm = ?decision.vm, host = ?decision.host, "{}", decision.text);
     }

@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use plasmavmc_core::failover::uptimes::{Uptimes, are_wanted};
+use plasmavmc_core::failover::uptimes::{Uptimes, needs_reports};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::Cache;
 use plasmavmc_store::clock::millis;
@@ -25,103 +25,113 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// A member that takes longer counts as dead. If the heartbeat interval is shorter, that is the limit.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(700);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Access to the other members.
 #[async_trait]
-pub trait OtherMembers: Debug + Send + Sync {
+pub trait PeerProbe: Debug + Send + Sync {
     /// The revision since which a member has been listening. `None` if it does not answer, does not know, or cannot be
     /// asked.
-    async fn listens_since(&self, address: &Address) -> Option<u64>;
+    async fn listening_since(&self, address: &Address) -> Option<u64>;
 
     /// Shows that this server's controller runs. Otherwise one of the others takes the lead.
-    fn pulse(&self) {}
+    fn report_alive(&self) {}
 }
 
 /// The answers of the other members. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct SharedUptimes {
     uptimes: Arc<Mutex<Uptimes>>,
-    began: Instant,
+    created_at: Instant,
 }
 
-impl Known {
+impl SharedUptimes {
     pub fn new() -> Self {
         Self {
             uptimes: Arc::default(),
-            began: Instant::now(),
+            created_at: Instant::now(),
         }
     }
 
     /// The lowest revision since which a live member has been listening: this one with `own`, or another.
-    pub fn lowest(&self, own: Option<u64>, view: &ClusterView, now: Instant) -> Option<u64> {
-        self.uptimes.lock().lowest(own, &view.timings(), self.ms(now))
+    pub fn lowest_revision(&self, own: Option<u64>, view: &ClusterView, now: Instant) -> Option<u64> {
+        self.uptimes
+            .lock()
+            .min_revision(own, &view.timings(), self.elapsed_ms(now))
     }
 
-    fn ms(&self, at: Instant) -> u64 {
-        millis(at.saturating_duration_since(self.began))
+    fn elapsed_ms(&self, at: Instant) -> u64 {
+        millis(at.saturating_duration_since(self.created_at))
     }
 }
 
 /// Asks the other members.
 #[derive(Debug)]
-pub struct Asking {
+pub struct UptimePoller {
     /// This server's host, which is not asked.
-    pub own: HostId,
+    pub local_host: HostId,
     pub cache: Cache,
-    pub members: Arc<dyn OtherMembers>,
+    pub members: Arc<dyn PeerProbe>,
     pub leadership: watch::Receiver<bool>,
-    pub known: Known,
+    pub shared: SharedUptimes,
 }
 
-impl Asking {
+impl UptimePoller {
     /// Returns when the sender of `leadership` is dropped.
     pub async fn run(mut self) {
         while self.leadership.wait_for(|leads| *leads).await.is_ok() {
             let mut leadership = self.leadership.clone();
             tokio::select! {
-                () = self.ask() => {}
+                () = self.poll_loop() => {}
                 _ = leadership.wait_for(|leads| !leads) => {}
             }
-            self.known.uptimes.lock().forget();
+            self.shared.uptimes.lock().clear();
         }
     }
 
-    async fn ask(&self) {
+    async fn poll_loop(&self) {
         loop {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             // This comes before `read`, which holds the cache's lock.
-            let own = self.cache.listens_since();
+            let own = self.cache.listening_revision();
             let (heartbeat, members) = self.cache.read(|view| {
-                let is_wanted = are_wanted(view, own);
-                let members = if is_wanted { others(view, self.own) } else { Vec::new() };
+                let is_needed = needs_reports(view, own);
+                let members = if is_needed {
+                    other_members(view, self.local_host)
+                } else {
+                    Vec::new()
+                };
                 (Duration::from_millis(view.timings().heartbeat_ms), members)
             });
-            self.ask_all(members, asked, ANSWERS_WITHIN.min(heartbeat)).await;
-            sleep_until(asked + heartbeat).await;
+            self.poll_members(members, sent_at, RESPONSE_TIMEOUT.min(heartbeat))
+                .await;
+            sleep_until(sent_at + heartbeat).await;
         }
     }
 
     /// Asks all members at the same time, and stores each answer as it arrives.
-    async fn ask_all(&self, members: Vec<(HostId, Address)>, asked: Instant, within: Duration) {
+    async fn poll_members(&self, members: Vec<(HostId, Address)>, sent_at: Instant, time_limit: Duration) {
         let questions = members.iter().map(|(member, address)| async move {
-            let answer = timeout(within, self.members.listens_since(address)).await;
+            let answer = timeout(time_limit, self.members.listening_since(address)).await;
             (*member, answer.ok().flatten())
         });
         let mut answers: FuturesUnordered<_> = questions.collect();
         while let Some((member, since)) = answers.next().await {
             if let Some(since) = since {
-                self.known.uptimes.lock().note(member, since, self.known.ms(asked));
+                self.shared
+                    .uptimes
+                    .lock()
+                    .record(member, since, self.shared.elapsed_ms(sent_at));
             }
         }
     }
 }
 
 /// All members but this one.
-fn others(view: &ClusterView, own: HostId) -> Vec<(HostId, Address)> {
+fn other_members(view: &ClusterView, own: HostId) -> Vec<(HostId, Address)> {
     let others = view.hosts.iter().filter(|(host, _)| **host != own);
-    let addresses = others.filter_map(|(host, known)| {
-        let record = known.record.as_ref()?;
+    let addresses = others.filter_map(|(host, host_view)| {
+        let record = host_view.record.as_ref()?;
         Some((*host, record.value.cluster_address()?.clone()))
     });
     addresses.collect()

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use plasmavmc_core::stored::Recovery;
 use plasmavmc_core::view::{ClusterView, VmView};
-use plasmavmc_store::{ClusterConfig, DecisionId, Entry, Key, TheCluster, row};
-use plasmavmc_types::{Copies, Decision, HostId, HostRecord, Session, SessionState};
+use plasmavmc_store::{ClusterConfig, DecisionId, Entry, Key, SingletonId, kv_key};
+use plasmavmc_types::{Decision, HostId, HostRecord, ReplicaRecord, Session, SessionState};
 
 /// Why the stored data cannot be carried over.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum ChangesError {
+pub enum RecoveryPlanError {
     #[error("this version cannot read the stored value {key}: {problem}")]
     Unreadable { key: Key, problem: String },
     #[error("the cluster was never initialized: its configuration is missing")]
@@ -27,15 +27,15 @@ pub enum ChangesError {
     )]
     NameTaken(String),
     #[error("incarnation numbers are exhausted")]
-    NoneLeft,
+    IncarnationsExhausted,
 }
 
 /// Parses everything that is stored.
-pub fn read(values: &BTreeMap<Bytes, Bytes>) -> Result<ClusterView, ChangesError> {
+pub fn parse_view(values: &BTreeMap<Bytes, Bytes>) -> Result<ClusterView, RecoveryPlanError> {
     let mut view = ClusterView::default();
     for (key, bytes) in values {
         let Some(key) = Key::parse(key) else { continue };
-        let entry = key.decode(bytes).map_err(|error| ChangesError::Unreadable {
+        let entry = key.decode(bytes).map_err(|error| RecoveryPlanError::Unreadable {
             key: key.clone(),
             problem: error.to_string(),
         })?;
@@ -45,8 +45,12 @@ pub fn read(values: &BTreeMap<Bytes, Bytes>) -> Result<ClusterView, ChangesError
 }
 
 /// The values to store when this host continues.
-pub fn changes(view: &ClusterView, own: &HostRecord, now_ms: u64) -> Result<BTreeMap<Bytes, Bytes>, ChangesError> {
-    let config = view.config.get(&TheCluster).ok_or(ChangesError::NoSettings)?;
+pub fn recovery_writes(
+    view: &ClusterView,
+    own: &HostRecord,
+    now_ms: u64,
+) -> Result<BTreeMap<Bytes, Bytes>, RecoveryPlanError> {
+    let config = view.config.get(&SingletonId).ok_or(RecoveryPlanError::NoSettings)?;
     let config = config.value.clone();
     let recovery = config.recovery.next(now_ms);
     let mut changed = vec![Entry::from(ClusterConfig {
@@ -58,35 +62,40 @@ pub fn changes(view: &ClusterView, own: &HostRecord, now_ms: u64) -> Result<BTre
     if !view.host_records().any(|known| known.id() == own.id()) {
         // A backup may be restored on a host that it does not contain.
         if view.host_records().any(|other| other.name() == own.name()) {
-            return Err(ChangesError::NameTaken(own.name().to_string()));
+            return Err(RecoveryPlanError::NameTaken(own.name().to_string()));
         }
         changed.push(own.clone().into());
     }
     let own = own.id();
     for (host, known) in &view.hosts {
-        let over = known.session.as_ref().map(|session| Session {
+        let unconfirmed = known.session.as_ref().map(|session| Session {
             state: SessionState::Unconfirmed,
             ..session.value
         });
-        changed.extend(over.map(|session| Entry::Session(*host, session)));
+        changed.extend(unconfirmed.map(|session| Entry::Session(*host, session)));
     }
     for (id, vm) in view.vms.iter().filter(|(_, vm)| may_have_moved(vm)) {
         let placed = vm.placement.as_ref().filter(|placed| placed.value.host == own);
         if let Some(placed) = placed {
             let next = placed.value.next_in(recovery.generation, own);
-            changed.push(Entry::Placement(*id, next.ok_or(ChangesError::NoneLeft)?));
+            changed.push(Entry::Placement(
+                *id,
+                next.ok_or(RecoveryPlanError::IncarnationsExhausted)?,
+            ));
         }
     }
     for (id, vm) in &view.vms {
-        let unclean = vm.copies.as_ref().map(|copies| Copies {
+        let unclean = vm.replicas.as_ref().map(|copies| ReplicaRecord {
             clean: false,
             ..copies.value.clone()
         });
-        changed.extend(unclean.map(|copies| Entry::Copies(*id, copies)));
+        changed.extend(unclean.map(|copies| Entry::Replicas(*id, copies)));
     }
     let id = DecisionId { at_ms: now_ms, salt: 0 };
     changed.push(Entry::Decision(id, decision(own, recovery, now_ms)));
-    let written = changed.iter().map(|entry| (row(&entry.key()), entry.encode().into()));
+    let written = changed
+        .iter()
+        .map(|entry| (kv_key(&entry.key()), entry.encode().into()));
     Ok(written.collect())
 }
 
@@ -124,7 +133,7 @@ mod tests {
 
     fn stored() -> BTreeMap<Bytes, Bytes> {
         let all = samples::one_of_each();
-        let written = all.iter().map(|entry| (row(&entry.key()), entry.encode().into()));
+        let written = all.iter().map(|entry| (kv_key(&entry.key()), entry.encode().into()));
         written.collect()
     }
 
@@ -140,46 +149,46 @@ mod tests {
 
     #[test]
     fn what_was_given_before_is_below_what_is_given_from_now_on() {
-        let mut known = read(&stored()).unwrap();
+        let mut known = parse_view(&stored()).unwrap();
         let (id, vm) = known.vms.first_key_value().unwrap();
         let (id, at) = (*id, vm.placement.as_ref().unwrap().value);
         // The sample VM was deleted.
         assert!(!may_have_moved(vm) && vm.status.as_ref().unwrap().value.leased);
         let vm = known.vms.get_mut(&id).unwrap();
-        (vm.record, vm.copies.as_mut().unwrap().value.clean) = (None, true);
+        (vm.record, vm.replicas.as_mut().unwrap().value.clean) = (None, true);
         let own = known.hosts[&at.host].record.clone().unwrap().value;
 
-        let changed = changes(&known, &own, 60_000_000_000_000).unwrap();
-        let again = read(&changed).unwrap();
+        let changed = recovery_writes(&known, &own, 60_000_000_000_000).unwrap();
+        let again = parse_view(&changed).unwrap();
         let recovery = again.settings().recovery;
         assert!(recovery.generation > 0 && recovery.at_ms == 60_000_000_000_000);
         let placed = again.vms[&id].placement.as_ref().unwrap().value;
         assert!(placed.incarnation > Incarnation::from_raw(u64::from(u32::MAX)));
         assert_eq!(placed.host, own.id());
-        assert!(!again.vms[&id].copies.as_ref().unwrap().value.clean);
+        assert!(!again.vms[&id].replicas.as_ref().unwrap().value.clean);
         let session = |view: &ClusterView| view.hosts[&at.host].session.as_ref().map(|session| session.value.state);
         assert!(session(&known).is_some());
         assert_eq!(session(&again), Some(SessionState::Unconfirmed));
         assert!(again.hosts.values().all(|host| host.record.is_none()), "it is known");
 
         // VMs of another host are not moved, since it is unknown what that host runs.
-        let elsewhere = read(&changes(&known, &stranger("beta"), 1).unwrap()).unwrap();
+        let elsewhere = parse_view(&recovery_writes(&known, &stranger("beta"), 1).unwrap()).unwrap();
         assert!(elsewhere.vms.values().all(|vm| vm.placement.is_none()));
         assert_eq!(elsewhere.host_named("beta"), Some(stranger("beta").id()));
-        let error = changes(&known, &stranger(own.name().as_str()), 1).unwrap_err();
-        assert!(matches!(error, ChangesError::NameTaken(_)));
+        let error = recovery_writes(&known, &stranger(own.name().as_str()), 1).unwrap_err();
+        assert!(matches!(error, RecoveryPlanError::NameTaken(_)));
     }
 
     #[test]
     fn what_cannot_be_read_is_not_carried_over() {
         let mut values = stored();
-        values.insert(row(&Key::CONFIG), Bytes::from_static(b"{\"format\":9}"));
-        let error = read(&values).unwrap_err().to_string();
+        values.insert(kv_key(&Key::CONFIG), Bytes::from_static(b"{\"format\":9}"));
+        let error = parse_view(&values).unwrap_err().to_string();
         assert!(
             error.contains("/cluster/config") && error.contains("format 9"),
             "{error}"
         );
-        let error = changes(&ClusterView::default(), &stranger("beta"), 1).unwrap_err();
-        assert_eq!(error, ChangesError::NoSettings);
+        let error = recovery_writes(&ClusterView::default(), &stranger("beta"), 1).unwrap_err();
+        assert_eq!(error, RecoveryPlanError::NoSettings);
     }
 }

@@ -13,23 +13,25 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use chainfire::kv::Limits;
-use chainfire::node::{KnownMember, RecoverError as StoreError, Survivor, finish_begun};
-use changes::{ChangesError, changes, read};
+use chainfire::kv::KvLimits;
+use chainfire::node::{ClusterRecovery, FormerMember, RecoverError as StoreError, resume_recovery};
+use changes::{RecoveryPlanError, parse_view, recovery_writes};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Authority, Keyring};
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::Invalid;
+use plasmavmc_types::ValidationError;
 use rustls::ClientConfig;
 
-use crate::cluster::{Addresses, HostIdentity, IdentityError, authority_in, own_ip, own_record};
+use crate::cluster::{
+    AdvertisedAddresses, HostIdentity, IdentityError, load_or_generate_authority, own_ip, own_record,
+};
 use crate::config::{Config, RecoverFlags};
-use crate::serve::{GroundError, claim_directory, identity_of};
+use crate::serve::{DataDirError, claim_directory, load_identity};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]
-    Ground(#[from] GroundError),
+    DataDir(#[from] DataDirError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -37,15 +39,15 @@ pub enum RecoverError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
-    Changes(#[from] ChangesError),
+    Changes(#[from] RecoveryPlanError),
     #[error(
-        "recovery refused: {answering} of the {voters} voters responded ({who}) and form a \
+        "recovery refused: {reachable} of the {voters} voters responded ({names}) and form a \
          majority with this member: start this server instead, and no data is lost"
     )]
-    Majority {
-        answering: usize,
+    MajorityReachable {
+        reachable: usize,
         voters: usize,
-        who: String,
+        names: String,
     },
     #[error(
         "nothing was changed. If the other members are permanently powered off, confirm with:\n  \
@@ -53,7 +55,7 @@ pub enum RecoverError {
     )]
     NotAccepted(String),
     #[error("the listen address cannot be advertised: specify the address for clients with --advertise")]
-    Advertise(#[from] Invalid),
+    Advertise(#[from] ValidationError),
     #[error(
         "{0} contains no cluster data: specify the data directory of a surviving member, or \
          --backup"
@@ -68,85 +70,88 @@ pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), Recove
         return Err(RecoverError::NoMember(config.directories.state.clone()));
     }
     let _claim = claim_directory(config)?;
-    let identity = identity_of(config)?;
-    if let Some(cluster) = finish_begun(root)? {
-        say_done(&identity, &cluster, &[]);
+    let identity = load_identity(config)?;
+    if let Some(cluster) = resume_recovery(root)? {
+        print_next_steps(&identity, &cluster, &[]);
         return Ok(());
     }
     let survivor = match &flags.backup {
-        Some(file) => Survivor::of_backup(file, root)?,
-        None => Survivor::of_member(root, Limits::default()).await?,
+        Some(file) => ClusterRecovery::from_backup(file, root)?,
+        None => ClusterRecovery::from_member(root, KvLimits::default()).await?,
     };
-    let known = read(&survivor.values()?)?;
+    let view = parse_view(&survivor.values()?)?;
     let authority = Authority::load(&config.directories.tls)?;
-    let is_blind = authority.is_none();
-    let tls = authority.map(|authority| connects(config, &identity, authority));
-    let answering = survivor.answering(tls.transpose()?).await?;
+    let lacks_keys = authority.is_none();
+    let tls = authority.map(|authority| peer_client_tls(config, &identity, authority));
+    let reachable = survivor.reachable_members(tls.transpose()?).await?;
     let members = survivor.members()?;
-    say_plan(&survivor, &members, &answering, &known, &identity);
-    if is_blind {
+    print_plan(&survivor, &members, &reachable, &view, &identity);
+    if lacks_keys {
         println!(
             "Cannot contact the other members, because this host does not have the keys of the \
              old cluster. If another host still has them, copy its directory to {} first.",
             config.directories.tls.display()
         );
     }
-    refuse_majority(&members, &answering)?;
+    check_majority_lost(&members, &reachable)?;
     if !flags.accept {
         return Err(RecoverError::NotAccepted(command_line(config, flags)));
     }
     let ip = own_ip(identity.address).await;
-    let addresses = Addresses::of(config, SocketAddr::new(ip, config.server.listen.port()), ip)?;
+    let addresses = AdvertisedAddresses::from_config(config, SocketAddr::new(ip, config.server.listen.port()), ip)?;
     let own = own_record(&identity, &addresses)?;
-    let changes = changes(&known, &own, wall_ms())?;
+    let changes = recovery_writes(&view, &own, wall_ms())?;
     // Before the store, because a member without keys does not start.
-    authority_in(&config.directories.tls)?;
-    identity.keep_address(&config.directories.state, ip)?;
+    load_or_generate_authority(&config.directories.tls)?;
+    identity.save_address(&config.directories.state, ip)?;
     let cluster = survivor.recover(identity.name.as_str(), addresses.cluster.as_str(), changes)?;
-    let lost: Vec<&str> = lost_hosts(&known, &identity);
-    say_done(&identity, &cluster, &lost);
+    let lost: Vec<&str> = lost_hosts(&view, &identity);
+    print_next_steps(&identity, &cluster, &lost);
     Ok(())
 }
 
 /// For connections to the other members. They count as lost if this host does not trust them, and while the key of the
 /// cluster is replaced, they may show another one.
-fn connects(
+fn peer_client_tls(
     config: &Config,
     identity: &HostIdentity,
     authority: Authority,
 ) -> Result<Arc<ClientConfig>, plasmavmc_identity::IdentityError> {
     let tls = authority.host_tls(identity.host_id, &[])?;
     Keyring::open(&config.directories.tls, authority, tls.clone())?;
-    Ok(tls.connects)
+    Ok(tls.client_config)
 }
 
 /// Refuses if a majority is available: the member that continues could have started with the others, and a backup would
 /// replace them all.
-fn refuse_majority(members: &[KnownMember], answering: &[KnownMember]) -> Result<(), RecoverError> {
-    let voters = members.iter().filter(|member| member.votes).count();
-    let theirs = answering.iter().filter(|member| member.votes).count();
-    let own = members.iter().filter(|member| member.is_own && member.votes).count();
+fn check_majority_lost(members: &[FormerMember], reachable: &[FormerMember]) -> Result<(), RecoverError> {
+    let voters = members.iter().filter(|member| member.is_voter).count();
+    let theirs = reachable.iter().filter(|member| member.is_voter).count();
+    let own = members
+        .iter()
+        .filter(|member| member.is_local && member.is_voter)
+        .count();
     if theirs == 0 || (theirs + own) * 2 <= voters {
         return Ok(());
     }
-    let names: Vec<&str> = answering.iter().map(|member| member.name.as_str()).collect();
-    Err(RecoverError::Majority {
-        answering: theirs,
+    let names: Vec<&str> = reachable.iter().map(|member| member.name.as_str()).collect();
+    Err(RecoverError::MajorityReachable {
+        reachable: theirs,
         voters,
-        who: names.join(", "),
+        names: names.join(", "),
     })
 }
 
-fn lost_hosts<'a>(known: &'a ClusterView, identity: &HostIdentity) -> Vec<&'a str> {
-    let others = known.host_records().filter(|record| record.id() != identity.host_id);
+fn lost_hosts<'a>(view: &'a ClusterView, identity: &HostIdentity) -> Vec<&'a str> {
+    let others = view.host_records().filter(|record| record.id() != identity.host_id);
     others.map(|record| record.name().as_str()).collect()
 }
 
-fn say_plan(
-    survivor: &Survivor,
-    members: &[KnownMember],
-    answering: &[KnownMember],
-    known: &ClusterView,
+fn print_plan(
+    survivor: &ClusterRecovery,
+    members: &[FormerMember],
+    reachable: &[FormerMember],
+    view: &ClusterView,
     identity: &HostIdentity,
 ) {
     println!(
@@ -156,17 +161,17 @@ fn say_plan(
     );
     for member in members {
         let state = match member {
-            member if member.is_own => "this member, will be kept",
-            member if answering.contains(member) => "REACHABLE",
+            member if member.is_local => "this member, will be kept",
+            member if reachable.contains(member) => "REACHABLE",
             _ => "unreachable",
         };
         println!("  member {} {} at {}: {state}", member.id, member.name, member.address);
     }
     let at = |id| {
-        let placements = known.vms.values().filter_map(|vm| vm.placement.as_ref());
+        let placements = view.vms.values().filter_map(|vm| vm.placement.as_ref());
         placements.filter(|placement| placement.value.host == id).count()
     };
-    for record in known.host_records() {
+    for record in view.host_records() {
         let (name, vms) = (record.name(), at(record.id()));
         match record.id() == identity.host_id {
             true => println!("  host {name}: this host, {vms} VMs; HA VMs will restart"),
@@ -180,7 +185,7 @@ fn say_plan(
     );
 }
 
-fn say_done(identity: &HostIdentity, cluster: &str, lost: &[&str]) {
+fn print_next_steps(identity: &HostIdentity, cluster: &str, lost: &[&str]) {
     println!(
         "recovered: {} now forms cluster {cluster}; the old store was kept in the data directory",
         identity.name
@@ -204,24 +209,24 @@ fn command_line(config: &Config, flags: &RecoverFlags) -> String {
 mod tests {
     use super::*;
 
-    fn member(id: u64, votes: bool) -> KnownMember {
-        KnownMember {
+    fn member(id: u64, is_voter: bool) -> FormerMember {
+        FormerMember {
             id,
             name: format!("h{id}"),
             address: format!("127.0.0.{id}:1"),
-            votes,
-            is_own: id == 1,
+            is_voter,
+            is_local: id == 1,
         }
     }
 
-    fn check(voters: u64, answering: &[u64], is_refused: bool) {
+    fn check(voters: u64, reachable: &[u64], is_refused: bool) {
         let mut members: Vec<_> = (1..=voters).map(|id| member(id, true)).collect();
         members.push(member(9, false));
-        let answering: Vec<_> = members.iter().filter(|m| answering.contains(&m.id)).cloned().collect();
+        let reachable: Vec<_> = members.iter().filter(|m| reachable.contains(&m.id)).cloned().collect();
         assert_eq!(
-            refuse_majority(&members, &answering).is_err(),
+            check_majority_lost(&members, &reachable).is_err(),
             is_refused,
-            "{answering:?}"
+            "{reachable:?}"
         );
     }
 

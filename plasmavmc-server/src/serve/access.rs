@@ -18,17 +18,17 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use chainfire::transport::Remote;
+use chainfire::transport::PeerInfo;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, ORIGIN, TE};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use plasmavmc_api::caller::Identity;
-use plasmavmc_api::{ApiError, Backend, MembershipWatch, member_of};
+use plasmavmc_api::{ApiError, Backend, MembershipWatch, current_member};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_identity::{Secret, host_of};
+use plasmavmc_identity::{Secret, certificate_host_id};
 use plasmavmc_store::User;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Role, TokenId, UserName};
@@ -36,25 +36,25 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 /// How long to wait for a user who was created on another server a moment ago.
-const KNOWN_WITHIN: Duration = Duration::from_millis(500);
+const USER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A proxy that runs as root on a host must not make root of its visitors.
-const OF_PROXIES: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
+const PROXY_HEADERS: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
 
 /// What a method needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needs {
+pub enum RequiredAccess {
     /// Anybody may call it.
-    Nothing,
+    Public,
     Role(Role),
 }
 
-const NOTHING: Needs = Needs::Nothing;
-const VIEWER: Needs = Needs::Role(Role::Viewer);
-const OPERATOR: Needs = Needs::Role(Role::Operator);
-const ADMIN: Needs = Needs::Role(Role::Admin);
+const PUBLIC: RequiredAccess = RequiredAccess::Public;
+const VIEWER: RequiredAccess = RequiredAccess::Role(Role::Viewer);
+const OPERATOR: RequiredAccess = RequiredAccess::Role(Role::Operator);
+const ADMIN: RequiredAccess = RequiredAccess::Role(Role::Admin);
 
-const TABLE: &[(&str, Needs, &[&str])] = &[
+const ACCESS_TABLE: &[(&str, RequiredAccess, &[&str])] = &[
     (
         "plasmavmc.VmService",
         VIEWER,
@@ -187,7 +187,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     // Whoever creates VMs reads the keys with it. Only an admin may change them.
     ("plasmavmc.ClusterService", OPERATOR, &["SetSshKeys"]),
     // The new host shows a token instead.
-    ("plasmavmc.ClusterService", NOTHING, &["Admit"]),
+    ("plasmavmc.ClusterService", PUBLIC, &["Admit"]),
     (
         "plasmavmc.UpgradeService",
         ADMIN,
@@ -198,7 +198,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         VIEWER,
         &["WhoAmI", "SetPassword", "CreateLoginLink", "LogOut"],
     ),
-    ("plasmavmc.UserService", NOTHING, &["LogIn"]),
+    ("plasmavmc.UserService", PUBLIC, &["LogIn"]),
     (
         "plasmavmc.AlertService",
         ADMIN,
@@ -211,7 +211,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     ),
     // The store also contains hashes of passwords.
     ("chainfire.Kv", ADMIN, &["Get", "Range", "Watch"]),
-    ("grpc.health.v1.Health", NOTHING, &["Check"]),
+    ("grpc.health.v1.Health", PUBLIC, &["Check"]),
     ("grpc.health.v1.Health", VIEWER, &["Watch"]),
     ("grpc.reflection.v1.ServerReflection", VIEWER, &["ServerReflectionInfo"]),
     (
@@ -222,83 +222,87 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
 ];
 
 /// What the table says about a method.
-pub fn needs(service: &str, method: &str) -> Option<Needs> {
-    let mut lines = TABLE.iter();
+pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
+    let mut lines = ACCESS_TABLE.iter();
     let line = lines.find(|(name, _, methods)| *name == service && methods.contains(&method));
-    line.map(|(_, needs, _)| *needs)
+    line.map(|(_, access, _)| *access)
 }
 
 /// Recognizes the caller, and checks that it may call what needs this. `None`: anybody may.
-pub async fn admit(
+pub async fn authorize(
     membership: &MembershipWatch,
-    needs: Needs,
-    remote: Option<Remote>,
+    access: RequiredAccess,
+    remote: Option<PeerInfo>,
     headers: &HeaderMap,
 ) -> Result<Option<Identity>, ApiError> {
     let remote = remote.ok_or_else(|| ApiError::Internal("the request has no connection information".to_owned()))?;
     if !remote.is_encrypted && !is_local(&remote) {
         // Outside of a cluster there is no certificate, so nothing can be encrypted.
-        return Err(member_of(membership).err().unwrap_or(ApiError::NotEncrypted));
+        return Err(current_member(membership).err().unwrap_or(ApiError::NotEncrypted));
     }
-    let Needs::Role(needed) = needs else {
+    let RequiredAccess::Role(needed) = access else {
         return Ok(None);
     };
-    let identity = identify(membership, &remote, headers).await?;
+    let identity = authenticate(membership, &remote, headers).await?;
     remote.authenticated.set();
-    permit(&identity, needed)?;
+    check_role(&identity, needed)?;
     Ok(Some(identity))
 }
 
-fn permit(identity: &Identity, needed: Role) -> Result<(), ApiError> {
+fn check_role(identity: &Identity, needed: Role) -> Result<(), ApiError> {
     match identity.role >= needed {
         true => Ok(()),
         false => Err(ApiError::RoleTooLow {
-            who: identity.who.clone(),
+            who: identity.name.clone(),
             role: identity.role,
             needed,
         }),
     }
 }
 
-async fn identify(membership: &MembershipWatch, remote: &Remote, headers: &HeaderMap) -> Result<Identity, ApiError> {
+async fn authenticate(
+    membership: &MembershipWatch,
+    remote: &PeerInfo,
+    headers: &HeaderMap,
+) -> Result<Identity, ApiError> {
     let login = browser::authorization(headers);
     let login = login.as_ref();
     let admin = |who| Identity {
-        who,
+        name: who,
         role: Role::Admin,
         scope: Scope::All,
     };
-    if let Some(host) = remote.certificate.as_ref().and_then(host_of) {
-        let place = member_of(membership);
-        if let Ok(place) = &place {
-            place.backend.check_host(host).await?;
+    if let Some(host) = remote.certificate.as_ref().and_then(certificate_host_id) {
+        let member = current_member(membership);
+        if let Ok(member) = &member {
+            member.backend.check_host(host).await?;
         }
-        let name = place.map(|place| place.backend.cache.read(|view| view.host_name(host)));
+        let name = member.map(|member| member.backend.cache.read(|view| view.host_name(host)));
         return Ok(admin(format!("host {}", name.unwrap_or_else(|_| host.to_string()))));
     }
-    if let Some(key) = login.and_then(browser::Key::read) {
-        return key.identity(&*member_of(membership)?).await;
+    if let Some(key) = login.and_then(browser::BrowserCredential::parse) {
+        return key.authenticate(&*current_member(membership)?).await;
     }
     if let Some(login) = login {
-        let backend = member_of(membership)?.backend.clone();
-        if is_of_host(&backend, login) {
-            return Err(ApiError::LoginOfHost);
+        let backend = current_member(membership)?.backend.clone();
+        if is_join_token(&backend, login) {
+            return Err(ApiError::LoginWithJoinToken);
         }
-        let (name, secret) = read_login(login).ok_or(ApiError::LoginRefused)?;
-        let user = known(&backend, &name).await?;
-        check(&user, &secret, wall_ms())?;
+        let (name, secret) = parse_bearer(login).ok_or(ApiError::LoginRefused)?;
+        let user = wait_for_user(&backend, &name).await?;
+        check_credentials(&user, &secret, wall_ms())?;
         return Ok(Identity {
-            who: name.to_string(),
+            name: name.to_string(),
             role: user.role,
-            scope: Scope::of(&name, &user),
+            scope: Scope::for_user(&name, &user),
         });
     }
-    let is_proxied = OF_PROXIES.iter().any(|name| headers.contains_key(*name));
+    let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
     // A web page that was rebound to this machine must not get the rights of whoever runs the browser.
     let is_program = remote.is_unix || is_native_grpc(headers);
     if !remote.is_encrypted && !is_proxied && is_program && socket::is_trusted(remote).await {
-        let name = member_of(membership).map(|place| {
-            let backend = &place.backend;
+        let name = current_member(membership).map(|member| {
+            let backend = &member.backend;
             backend.cache.read(|view| view.host_name(backend.host))
         });
         return Ok(admin(format!("root on {}", name.as_deref().unwrap_or("this host"))));
@@ -313,13 +317,13 @@ fn is_native_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Whether the connection comes from this machine. The kernel drops packets from outside that have such a source.
-pub fn is_local(remote: &Remote) -> bool {
+pub fn is_local(remote: &PeerInfo) -> bool {
     let ip = remote.address.ip().to_canonical();
     ip.is_loopback() || remote.local.is_some_and(|local| local.ip().to_canonical() == ip)
 }
 
 /// `Bearer NAME.SECRET`.
-fn read_login(header: &HeaderValue) -> Option<(UserName, Secret)> {
+fn parse_bearer(header: &HeaderValue) -> Option<(UserName, Secret)> {
     let (scheme, key) = header.to_str().ok()?.split_once(' ')?;
     let (name, secret) = key.trim().split_once('.')?;
     let name = UserName::new(name).ok()?;
@@ -329,7 +333,7 @@ fn read_login(header: &HeaderValue) -> Option<(UserName, Secret)> {
 }
 
 /// Whether somebody logs in with the invitation of a host. It opens nothing here.
-fn is_of_host(backend: &Backend, header: &HeaderValue) -> bool {
+fn is_join_token(backend: &Backend, header: &HeaderValue) -> bool {
     let key = header.to_str().ok().and_then(|text| text.split_once(' '));
     let Some((id, secret)) = key.and_then(|(_, key)| key.trim().split_once('.')) else {
         return false;
@@ -338,20 +342,22 @@ fn is_of_host(backend: &Backend, header: &HeaderValue) -> bool {
         let hash = |view: &ClusterView| view.tokens.get(&id).map(|token| token.value.secret_sha256);
         backend.cache.read(hash)
     });
-    token.is_some_and(|hash| Secret::from(secret.to_owned()).has_hash(&hash))
+    token.is_some_and(|hash| Secret::from(secret.to_owned()).matches_hash(&hash))
 }
 
-async fn known(backend: &Backend, name: &UserName) -> Result<User, ApiError> {
-    let user = backend.wait_for(|view| user_in(view, name));
-    timeout(KNOWN_WITHIN, user).await.unwrap_or(Err(ApiError::LoginRefused))
+async fn wait_for_user(backend: &Backend, name: &UserName) -> Result<User, ApiError> {
+    let user = backend.wait_for(|view| find_user(view, name));
+    timeout(USER_LOOKUP_TIMEOUT, user)
+        .await
+        .unwrap_or(Err(ApiError::LoginRefused))
 }
 
-fn user_in(view: &ClusterView, name: &UserName) -> Option<User> {
+fn find_user(view: &ClusterView, name: &UserName) -> Option<User> {
     view.users.get(name).map(|user| user.value.clone())
 }
 
-fn check(user: &User, secret: &Secret, now_ms: u64) -> Result<(), ApiError> {
-    if !secret.has_hash(&user.secret_sha256) {
+fn check_credentials(user: &User, secret: &Secret, now_ms: u64) -> Result<(), ApiError> {
+    if !secret.matches_hash(&user.secret_sha256) {
         return Err(ApiError::LoginRefused);
     }
     match user.is_expired(now_ms) {
@@ -361,32 +367,40 @@ fn check(user: &User, secret: &Secret, now_ms: u64) -> Result<(), ApiError> {
 }
 
 /// Ends a stream as soon as its user is deleted, replaced or expired. Hosts and root have no end.
-pub fn while_valid(membership: &MembershipWatch, login: Option<&HeaderValue>, body: Body, side: Side) -> Body {
-    let until = |ended, body| {
-        Body::new(WhileValid {
+pub fn end_on_revocation(
+    membership: &MembershipWatch,
+    login: Option<&HeaderValue>,
+    body: Body,
+    side: BodySide,
+) -> Body {
+    let until = |revoked, body| {
+        Body::new(RevocableBody {
             body,
             side,
-            ended: Some(ended),
+            revoked: Some(revoked),
         })
     };
-    if let (Some(key), Ok(place)) = (login.and_then(browser::Key::read), member_of(membership)) {
-        return until(key.ended(place).boxed(), body);
+    if let (Some(key), Ok(member)) = (
+        login.and_then(browser::BrowserCredential::parse),
+        current_member(membership),
+    ) {
+        return until(key.wait_until_invalid(member).boxed(), body);
     }
-    let login = login.and_then(read_login);
-    let (Some((name, secret)), Ok(place)) = (login, member_of(membership)) else {
+    let login = login.and_then(parse_bearer);
+    let (Some((name, secret)), Ok(member)) = (login, current_member(membership)) else {
         return body;
     };
-    let backend = place.backend.clone();
-    let ended = async move {
-        let user = backend.cache.read(|view| user_in(view, &name));
+    let backend = member.backend.clone();
+    let revoked = async move {
+        let user = backend.cache.read(|view| find_user(view, &name));
         let expired = async {
             match user.map_or(0, |user| user.expires_at_ms) {
                 0 => pending().await,
                 at_ms => sleep(Duration::from_millis(at_ms.saturating_sub(wall_ms()))).await,
             }
         };
-        let gone = backend.wait_for(|view| match user_in(view, &name) {
-            Some(user) if secret.has_hash(&user.secret_sha256) => None,
+        let gone = backend.wait_for(|view| match find_user(view, &name) {
+            Some(user) if secret.matches_hash(&user.secret_sha256) => None,
             _ => Some(()),
         });
         tokio::select! {
@@ -398,36 +412,36 @@ pub fn while_valid(membership: &MembershipWatch, login: Option<&HeaderValue>, bo
             () = expired => ApiError::LoginExpired,
         }
     };
-    until(ended.boxed(), body)
+    until(revoked.boxed(), body)
 }
 
 /// Both end by themselves: a client that reads nothing could still type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum BodySide {
     Request,
     Response,
 }
 
-struct WhileValid {
+struct RevocableBody {
     body: Body,
-    side: Side,
+    side: BodySide,
     /// `None`: it has ended.
-    ended: Option<BoxFuture<'static, ApiError>>,
+    revoked: Option<BoxFuture<'static, ApiError>>,
 }
 
-impl HttpBody for WhileValid {
+impl HttpBody for RevocableBody {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Some(ended) = &mut self.ended else {
+        let Some(revoked) = &mut self.revoked else {
             return Poll::Ready(None);
         };
-        let Poll::Ready(error) = ended.as_mut().poll(cx) else {
+        let Poll::Ready(error) = revoked.as_mut().poll(cx) else {
             return Pin::new(&mut self.body).poll_frame(cx);
         };
-        self.ended = None;
-        if self.side == Side::Request {
+        self.revoked = None;
+        if self.side == BodySide::Request {
             return Poll::Ready(Some(Err(axum::Error::new(Status::from(error)))));
         }
         let mut trailers = HeaderMap::new();

@@ -10,35 +10,35 @@ use prost::Message;
 use prost_types::{FileDescriptorSet, ServiceDescriptorProto};
 use tonic_reflection::server::{Builder, Error};
 
-use super::access::{Needs, needs};
-use super::audit::{Field, fields};
+use super::access::{RequiredAccess, required_access};
+use super::audit::{TargetField, target_fields};
 
-const STORE: &str = "chainfire.Kv";
+const STORE_SERVICE: &str = "chainfire.Kv";
 /// The methods of the store's service that only read.
-const READS: [&str; 3] = ["Get", "Range", "Watch"];
+const STORE_READ_METHODS: [&str; 3] = ["Get", "Range", "Watch"];
 
 /// The methods of some services.
 #[derive(Debug)]
-pub struct Methods {
+pub struct MethodTable {
     descriptors: FileDescriptorSet,
     services: Vec<String>,
-    by_path: HashMap<String, Method>,
+    by_path: HashMap<String, MethodInfo>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Method {
+pub struct MethodInfo {
     /// Whether the client may send a stream of messages.
-    pub takes_stream: bool,
+    pub client_streaming: bool,
     /// Whether the server may answer with one.
-    pub gives_stream: bool,
-    pub needs: Needs,
+    pub server_streaming: bool,
+    pub access: RequiredAccess,
     /// Where requests name what the call is about.
-    pub object: Field,
+    pub target_field: TargetField,
 }
 
-impl Methods {
+impl MethodTable {
     /// The methods of these services, and of reflection itself.
-    pub fn of(services: &[&str]) -> Result<Self, Error> {
+    pub fn for_services(services: &[&str]) -> Result<Self, Error> {
         let mut descriptors = FileDescriptorSet::default();
         for encoded in [
             plasmavmc_proto::DESCRIPTORS,
@@ -51,7 +51,7 @@ impl Methods {
         ] {
             descriptors.file.extend(FileDescriptorSet::decode(encoded)?.file);
         }
-        let objects = fields(&descriptors);
+        let objects = target_fields(&descriptors);
         let mut by_path = HashMap::new();
         for file in &mut descriptors.file {
             let package = file.package().to_owned();
@@ -64,15 +64,15 @@ impl Methods {
                 let name = name_of(service);
                 service
                     .method
-                    .retain(|method| name != STORE || READS.contains(&method.name()));
+                    .retain(|method| name != STORE_SERVICE || STORE_READ_METHODS.contains(&method.name()));
                 by_path.extend(service.method.iter().map(|method| {
-                    let known = Method {
-                        takes_stream: method.client_streaming(),
-                        gives_stream: method.server_streaming(),
-                        needs: needs(&name, method.name()).unwrap_or(Needs::Role(Role::Admin)),
-                        object: objects.get(method.input_type()).copied().unwrap_or(Field::Nowhere),
+                    let info = MethodInfo {
+                        client_streaming: method.client_streaming(),
+                        server_streaming: method.server_streaming(),
+                        access: required_access(&name, method.name()).unwrap_or(RequiredAccess::Role(Role::Admin)),
+                        target_field: objects.get(method.input_type()).copied().unwrap_or(TargetField::Absent),
                     };
-                    (format!("/{name}/{}", method.name()), known)
+                    (format!("/{name}/{}", method.name()), info)
                 }));
             }
         }
@@ -83,12 +83,12 @@ impl Methods {
         })
     }
 
-    pub fn find(&self, path: &str) -> Option<Method> {
+    pub fn find(&self, path: &str) -> Option<MethodInfo> {
         self.by_path.get(path).copied()
     }
 
     #[cfg(test)]
-    pub fn all(&self) -> impl Iterator<Item = (&str, Method)> {
+    pub fn all(&self) -> impl Iterator<Item = (&str, MethodInfo)> {
         self.by_path.iter().map(|(path, method)| (path.as_str(), *method))
     }
 
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn the_store_is_only_read() {
-        let methods = Methods::of(&[STORE, "plasmavmc.VmService"]).unwrap();
+        let methods = MethodTable::for_services(&[STORE_SERVICE, "plasmavmc.VmService"]).unwrap();
         let is_served = |path: &str| methods.find(path).is_some();
         for path in ["/chainfire.Kv/Get", "/chainfire.Kv/Range", "/chainfire.Kv/Watch"] {
             assert!(is_served(path), "{path}");
@@ -120,7 +120,7 @@ mod tests {
         ] {
             assert!(!is_served(path), "{path}");
         }
-        let takes_stream = |path: &str| methods.find(path).unwrap().takes_stream;
+        let takes_stream = |path: &str| methods.find(path).unwrap().client_streaming;
         assert!(takes_stream("/plasmavmc.VmService/Console"));
         assert!(!takes_stream("/plasmavmc.VmService/WatchVms"));
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::visible;
 use plasmavmc_types::{OperationState, VmState};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -17,37 +17,37 @@ use prometheus_client::registry::Registry;
 pub const PREFIX: &str = "plasmavmc";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Call {
+struct CallLabels {
     method: String,
     code: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Method {
+struct MethodLabels {
     method: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct State {
+struct StateLabels {
     state: &'static str,
 }
 
 /// All metrics of a server. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Metrics {
+pub struct ServerMetrics {
     registry: std::sync::Arc<Registry>,
-    calls: Family<Call, Counter>,
-    seconds: Family<Method, Histogram>,
-    vms: Family<State, Gauge>,
-    hosts: Family<State, Gauge>,
-    operations: Family<State, Gauge>,
+    calls: Family<CallLabels, Counter>,
+    call_duration: Family<MethodLabels, Histogram>,
+    vms: Family<StateLabels, Gauge>,
+    hosts: Family<StateLabels, Gauge>,
+    operations: Family<StateLabels, Gauge>,
     revision: Gauge,
 }
 
-impl Default for Metrics {
+impl Default for ServerMetrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix(PREFIX);
-        let seconds = Family::new_with_constructor(seconds as fn() -> Histogram);
+        let seconds = Family::new_with_constructor(call_duration as fn() -> Histogram);
         let (calls, vms, hosts, operations) = Default::default();
         let revision = Gauge::default();
         registry.register("api_calls", "Requests handled, by status", Family::clone(&calls));
@@ -61,7 +61,7 @@ impl Default for Metrics {
         Self {
             registry: std::sync::Arc::new(registry),
             calls,
-            seconds,
+            call_duration: seconds,
             vms,
             hosts,
             operations,
@@ -71,42 +71,42 @@ impl Default for Metrics {
 }
 
 /// Appends metrics to another text. Both have the text format of OpenMetrics.
-pub fn appended(other: &str, registry: &Registry) -> String {
+pub fn append_registry(other: &str, registry: &Registry) -> String {
     let mut text = other.trim_end().trim_end_matches("# EOF").to_owned();
     // Writing to a string cannot fail.
     let _ = encode(&mut text, registry);
     text
 }
 
-fn seconds() -> Histogram {
+fn call_duration() -> Histogram {
     Histogram::new(exponential_buckets(0.0005, 2.0, 16))
 }
 
-impl Metrics {
-    pub fn note_call(&self, method: &str, code: &str, took: Duration) {
+impl ServerMetrics {
+    pub fn record_call(&self, method: &str, code: &str, took: Duration) {
         let (method, code) = (method.to_owned(), code.to_owned());
-        let labels = Method { method: method.clone() };
-        self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
-        self.calls.get_or_create(&Call { method, code }).inc();
+        let labels = MethodLabels { method: method.clone() };
+        self.call_duration.get_or_create(&labels).observe(took.as_secs_f64());
+        self.calls.get_or_create(&CallLabels { method, code }).inc();
     }
 
     /// Appends the metrics to another text.
-    pub fn render_after(&self, other: &str) -> String {
-        appended(other, &self.registry)
+    pub fn append_to(&self, other: &str) -> String {
+        append_registry(other, &self.registry)
     }
 
     /// Updates the metrics that come from the view.
-    pub fn show(&self, view: &ClusterView, heard: &Heard) {
+    pub fn update_from_view(&self, view: &ClusterView, heartbeat_ages: &HeartbeatAges) {
         self.revision.set(i64::try_from(view.revision).unwrap_or(i64::MAX));
-        let count = |family: &Family<State, Gauge>, state: &'static str, count: usize| {
+        let count = |family: &Family<StateLabels, Gauge>, state: &'static str, count: usize| {
             let count = i64::try_from(count).unwrap_or(i64::MAX);
-            family.get_or_create(&State { state }).set(count);
+            family.get_or_create(&StateLabels { state }).set(count);
         };
         let shown: Vec<VmState> = view
             .vms
             .iter()
             .filter(|(_, vm)| vm.record.is_some())
-            .map(|(id, _)| visible::vm(view, heard, *id).state)
+            .map(|(id, _)| visible::vm(view, heartbeat_ages, *id).state)
             .collect();
         for state in VmState::ALL {
             let matching = shown.iter().filter(|shown| **shown == state);
@@ -115,14 +115,14 @@ impl Metrics {
         let hosts: Vec<_> = view
             .hosts
             .keys()
-            .map(|id| visible::host(view, heard, *id).state)
+            .map(|id| visible::host(view, heartbeat_ages, *id).state)
             .collect();
         for (word, state) in HOST_STATES {
             count(&self.hosts, word, hosts.iter().filter(|shown| **shown == state).count());
         }
         for word in ["pending", "running", "done", "failed", "cancelled"] {
             let operations = view.operations.values();
-            let matching = operations.filter(|operation| operation_word(&operation.value.state) == word);
+            let matching = operations.filter(|operation| operation_state_label(&operation.value.state) == word);
             count(&self.operations, word, matching.count());
         }
     }
@@ -136,7 +136,7 @@ const HOST_STATES: [(&str, visible::HostState); 5] = [
     ("witness", visible::HostState::Witness),
 ];
 
-fn operation_word(state: &OperationState) -> &'static str {
+fn operation_state_label(state: &OperationState) -> &'static str {
     match state {
         OperationState::Pending => "pending",
         OperationState::Running => "running",
@@ -152,10 +152,10 @@ mod tests {
 
     #[test]
     fn two_registries_make_one_text() {
-        let metrics = Metrics::default();
-        metrics.note_call("/plasmavmc.VmService/GetVm", "0", Duration::from_millis(3));
-        metrics.show(&ClusterView::default(), &Heard::default());
-        let text = metrics.render_after("# HELP a b\na 1\n# EOF\n");
+        let metrics = ServerMetrics::default();
+        metrics.record_call("/plasmavmc.VmService/GetVm", "0", Duration::from_millis(3));
+        metrics.update_from_view(&ClusterView::default(), &HeartbeatAges::default());
+        let text = metrics.append_to("# HELP a b\na 1\n# EOF\n");
         assert!(text.starts_with("# HELP a b\na 1\n"), "{text}");
         assert!(text.contains("plasmavmc_api_calls_total{method=\"/plasmavmc.VmService/GetVm\",code=\"0\"} 1"));
         assert!(text.contains("plasmavmc_vms{state=\"running\"} 0"));

@@ -1,68 +1,68 @@
 //! The process: what starts, in which order, and what stops, in reverse.
 //!
 //! ```text
-//!   ground     directories, the claim to them, descriptors
+//!   data_dir   directories, the claim to them, descriptors
 //!   ports      the client port                              calls      what happens around every call
 //!   methods    what the client port serves                  names      under which names it is called
 //!   access     who calls, and what each method needs
-//!   arriving   requests that are not complete yet              metrics    what is measured; guests: in VMs
+//!   body_limits  requests that are not complete yet              metrics    what is measured; guests: in VMs
 //!   audit      who did what                                 page       the web page; sockets: its consoles
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.
 
 mod access;
-mod arriving;
+mod allowed_hosts;
 mod audit;
-mod calls;
-mod ground;
-mod guests;
+mod body_limits;
+mod data_dir;
+mod guest_metrics;
 mod methods;
 mod metrics;
-mod names;
+mod middleware;
 mod page;
 mod ports;
-mod sockets;
+mod websocket;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chainfire::node::Phase;
+use chainfire::node::NodePhase;
 use chainfire::service::{serve_connections, serve_local_connections};
 use chainfire::transport;
-use chainfire::transport::{Accepts, BindError};
+use chainfire::transport::{AcceptMode, BindError};
 use plasmavmc_kvm::guard_client::GuardClient;
-use plasmavmc_kvm::machine::Host;
+use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_kvm::qemu::Qemu;
-use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::local_socket_name;
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
-pub use ground::{GroundError, prepare as claim_directory};
+pub use data_dir::{DataDirError, prepare as claim_directory};
 
-use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, Starter, identity};
-use crate::config::{Beginning, Config};
-use names::Names;
-use plasmavmc_api::{ApiError, member_of};
+use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, MemberStarter, identity};
+use crate::config::{Config, StartupMode};
+use allowed_hosts::AllowedHosts;
+use plasmavmc_api::{ApiError, current_member};
 use plasmavmc_store::task;
 use ports::ClientPort;
 
 /// The most connections of clients.
-const CLIENTS: usize = 8192;
+const MAX_CLIENT_CONNECTIONS: usize = 8192;
 /// How long all parts together may take to stop.
-const STOP_WITHIN: Duration = Duration::from_millis(1800);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1800);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error(transparent)]
-    Ground(#[from] GroundError),
+    DataDir(#[from] DataDirError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("this host cannot run VMs")]
-    Qemu(#[source] Refused),
+    Qemu(#[source] PreflightError),
     #[error(
         "guard not found at {0}: install it next to plasmavmc-server, or specify its path with \
          --guard"
@@ -82,64 +82,64 @@ pub enum ServeError {
     #[error(transparent)]
     Member(#[from] MemberError),
     #[error("{0}")]
-    Beginning(ApiError),
+    Enrolment(ApiError),
     #[error("this server's store member has stopped; see the previous log messages for the cause")]
-    StoreEnded,
+    StoreStopped,
 }
 
 /// Runs a server until `stop`.
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeError> {
     // About eight descriptors per VM, and one per client. The guard gives QEMUs limits of their own.
-    chainfire::descriptors::raise_limit();
-    let _claim = ground::prepare(&config)?;
-    let identity = identity_of(&config)?;
+    chainfire::fd_limit::raise_limit();
+    let _claim = data_dir::prepare(&config)?;
+    let identity = load_identity(&config)?;
     let kvm = match identity.witness {
         true => None,
         false => {
-            ground::prepare_for_vms(&config)?;
+            data_dir::prepare_for_vms(&config)?;
             Some(Arc::new(kvm_host(&config).await?))
         }
     };
     let listener = transport::bind(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let raft = threads("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
+    let raft = dedicated_runtime("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
     // Two, so that a long step of the controller delays no heartbeat.
-    let control = threads("control", 2).map_err(ServeError::Threads)?;
+    let control = dedicated_runtime("control", 2).map_err(ServeError::Threads)?;
     let streams = CancellationToken::new();
     let store_metrics = Arc::<chainfire::metrics::Metrics>::default();
-    let beginning = config.beginning.clone();
-    let names = Names::of(&config);
-    say_hello(&config, &identity, address);
+    let startup_mode = config.startup_mode.clone();
+    let allowed_hosts = AllowedHosts::from_config(&config);
+    log_startup(&config, &identity, address);
     let enrolment = Arc::new(Enrolment::new(
-        Starter {
+        MemberStarter {
             config,
             identity,
             kvm,
             raft: raft.handle().clone(),
             control: control.handle().clone(),
             store_metrics: Arc::clone(&store_metrics),
-            streams: streams.clone(),
+            stop_streams: streams.clone(),
         },
         address,
     ));
     let port = ClientPort {
         cluster: ClusterService::new(Arc::clone(&enrolment)),
         membership: enrolment.membership(),
-        names,
+        allowed_hosts,
         store_metrics,
         stop: streams.clone(),
     };
     let clients = serve_clients(
         listener.into_inner(),
-        enrolment.accepts(),
+        enrolment.accept_mode(),
         port.router()?,
         streams.clone(),
     );
     let clients = task::spawn(clients.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        ended = live(&enrolment, beginning) => ended,
+        ended = run_member(&enrolment, startup_mode) => ended,
     };
     let ending = async {
         streams.cancel();
@@ -147,7 +147,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         let _ = clients.await;
         enrolment.stop().await;
     };
-    if tokio::time::timeout(STOP_WITHIN, ending).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, ending).await.is_err() {
         tracing::warn!("graceful shutdown timed out; no acknowledged writes are lost, and VMs keep running");
     }
     control.shutdown_background();
@@ -158,7 +158,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
 /// Serves the client port, and its Unix socket for the programs of this machine.
 fn serve_clients(
     listener: TcpListener,
-    accepts: Accepts,
+    accepts: AcceptMode,
     router: axum::Router,
     stop: CancellationToken,
 ) -> std::io::Result<impl Future<Output = ()>> {
@@ -166,50 +166,50 @@ fn serve_clients(
     let is_trusted = access::socket::is_trusted_peer;
     Ok(async move {
         tokio::join!(
-            serve_local_connections(local, is_trusted, router.clone(), CLIENTS, stop.clone()),
-            serve_connections(listener, accepts, router, CLIENTS, stop),
+            serve_local_connections(local, is_trusted, router.clone(), MAX_CLIENT_CONNECTIONS, stop.clone()),
+            serve_connections(listener, accepts, router, MAX_CLIENT_CONNECTIONS, stop),
         );
     })
 }
 
 /// Begins as configured, then returns only when the store stops by itself.
-async fn live(enrolment: &Arc<Enrolment>, beginning: Beginning) -> Result<(), ServeError> {
+async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Result<(), ServeError> {
     if enrolment.is_member() {
         enrolment.resume().await?;
     } else {
-        match beginning {
-            Beginning::Wait => tracing::info!(
+        match startup_mode {
+            StartupMode::Wait => tracing::info!(
                 "this server is not part of a cluster yet: create one with 'plasmavmc cluster \
                  init', or join one with 'plasmavmc cluster join'"
             ),
-            Beginning::Init => drop(enrolment.found().await.map_err(ServeError::Beginning)?),
-            Beginning::Join(invitation) => drop(enrolment.join(invitation).await.map_err(ServeError::Beginning)?),
+            StartupMode::Init => drop(enrolment.bootstrap().await.map_err(ServeError::Enrolment)?),
+            StartupMode::Join(invitation) => drop(enrolment.join(invitation).await.map_err(ServeError::Enrolment)?),
         }
     }
     let mut membership = enrolment.membership();
     // An error means that this server is stopping.
-    let _ = membership.wait_for(|standing| standing.place().is_ok()).await;
-    let Ok(place) = member_of(&membership) else {
-        return Err(ServeError::StoreEnded);
+    let _ = membership.wait_for(|state| state.member().is_ok()).await;
+    let Ok(member) = current_member(&membership) else {
+        return Err(ServeError::StoreStopped);
     };
-    let mut phase = place.node.phase();
+    let mut phase = member.node.phase();
     // An error means the same: the node is gone.
-    let _ = phase.wait_for(|phase| matches!(phase, Phase::Stopped)).await;
-    Err(ServeError::StoreEnded)
+    let _ = phase.wait_for(|phase| matches!(phase, NodePhase::Stopped)).await;
+    Err(ServeError::StoreStopped)
 }
 
 /// The identity of this host, or the one it is to get.
-pub fn identity_of(config: &Config) -> Result<HostIdentity, IdentityError> {
-    let wanted = identity::Wanted {
+pub fn load_identity(config: &Config) -> Result<HostIdentity, IdentityError> {
+    let options = identity::IdentityOptions {
         name: config.server.name.as_ref(),
-        usual: &Config::usual_name(),
+        default_name: &Config::default_name(),
         witness: config.server.witness,
         is_member: config.directories.is_member(),
     };
-    HostIdentity::load_or_make(&config.directories.state, wanted)
+    HostIdentity::load_or_create(&config.directories.state, options)
 }
 
-fn say_hello(config: &Config, identity: &HostIdentity, address: SocketAddr) {
+fn log_startup(config: &Config, identity: &HostIdentity, address: SocketAddr) {
     let HostIdentity {
         name, host_id, witness, ..
     } = identity;
@@ -218,7 +218,7 @@ fn say_hello(config: &Config, identity: &HostIdentity, address: SocketAddr) {
 }
 
 /// Threads for work that neither load nor storage may delay.
-fn threads(name: &str, count: usize) -> std::io::Result<tokio::runtime::Runtime> {
+fn dedicated_runtime(name: &str, count: usize) -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(count)
         .thread_name(name)
@@ -226,16 +226,16 @@ fn threads(name: &str, count: usize) -> std::io::Result<tokio::runtime::Runtime>
         .build()
 }
 
-async fn kvm_host(config: &Config) -> Result<Host, ServeError> {
+async fn kvm_host(config: &Config) -> Result<Hypervisor, ServeError> {
     let qemu = Qemu::find(config.vms.qemu.as_deref()).await.map_err(ServeError::Qemu)?;
     let guard = match &config.vms.guard {
         Some(guard) => guard.clone(),
-        None => guard_beside(),
+        None => default_guard_path(),
     };
     if !guard.is_file() {
         return Err(ServeError::NoGuard(guard));
     }
-    Ok(Host {
+    Ok(Hypervisor {
         vms: config.directories.vms.clone(),
         guard_client: GuardClient::new(config.directories.guard.clone(), guard),
         qemu,
@@ -244,7 +244,7 @@ async fn kvm_host(config: &Config) -> Result<Host, ServeError> {
     })
 }
 
-fn guard_beside() -> PathBuf {
+fn default_guard_path() -> PathBuf {
     let own = std::env::current_exe().unwrap_or_default();
     own.with_file_name("plasmavmc-guard")
 }

@@ -6,16 +6,16 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
-use chainfire::transport::Remote;
+use chainfire::transport::PeerInfo;
 use http::header::HeaderValue;
 use http::{Method, StatusCode, header};
-use plasmavmc_api::{MembershipWatch, member_of};
+use plasmavmc_api::{MembershipWatch, current_member};
 
 use super::access::is_local;
-use super::names::called;
+use super::allowed_hosts::request_authority;
 
 /// The terminal sets styles, and the screen makes its cursors from data. `connect-src` follows.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
+const BASE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types 'none'; connect-src 'self'";
 
@@ -32,18 +32,19 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
             false => next.run(request).await,
         };
     };
-    let place = member_of(&membership);
-    let remote = request.extensions().get::<Remote>();
+    let member = current_member(&membership);
+    let remote = request.extensions().get::<PeerInfo>();
     if !remote.is_some_and(|remote| remote.is_encrypted || is_local(remote)) {
-        return match place {
-            Ok(_) => Redirect::temporary(&format!("https://{}/", called(&request).unwrap_or_default())).into_response(),
+        return match member {
+            Ok(_) => Redirect::temporary(&format!("https://{}/", request_authority(&request).unwrap_or_default()))
+                .into_response(),
             // Outside of a cluster there is no certificate.
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
         };
     }
     // If this server is lost, the page looks which other one answers.
-    let others = place.iter().flat_map(|place| place.servers());
-    let policy = others.fold(POLICY.to_owned(), |policy, server| {
+    let others = member.iter().flat_map(|member| member.server_addresses());
+    let policy = others.fold(BASE_CSP.to_owned(), |policy, server| {
         match server.as_str().parse::<std::net::SocketAddr>() {
             // A policy cannot name an IPv6 address.
             Ok(address) if address.is_ipv6() => policy,

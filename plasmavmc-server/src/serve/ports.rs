@@ -5,10 +5,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{any, get};
-use chainfire::kv::{Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Txn, TxnAnswer, WatchStream};
+use chainfire::kv::{Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Txn, TxnResult, WatchStream};
 use chainfire::service::KvService;
-use plasmavmc_api::shares::Stock;
-use plasmavmc_api::{Api, MembershipWatch, member_of};
+use plasmavmc_api::permits::PermitPool;
+use plasmavmc_api::{Api, MembershipWatch, current_member};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::alert_service_server::AlertServiceServer;
 use plasmavmc_proto::api::backup_service_server::BackupServiceServer;
@@ -35,35 +35,35 @@ use tonic_health::server::HealthReporter;
 use tonic_web::GrpcWebLayer;
 use tower::ServiceExt as _;
 
-use super::audit::Audit;
-use super::calls::Calls;
-use super::methods::Methods;
-use super::metrics::Metrics;
-use super::names::Names;
-use super::{arriving, audit, calls, names, page, sockets};
+use super::allowed_hosts::AllowedHosts;
+use super::audit::AuditLog;
+use super::methods::MethodTable;
+use super::metrics::ServerMetrics;
+use super::middleware::MiddlewareState;
+use super::{allowed_hosts, audit, body_limits, middleware, page, websocket};
 use crate::cluster::ClusterService;
 
 /// The largest request about one object.
-const LARGEST_REQUEST: usize = 1 << 20;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The largest request. Environments have many VMs, each with its scripts.
-pub(super) const LARGEST_ENVIRONMENT: usize = 4 << 20;
+pub(super) const MAX_ENVIRONMENT_BYTES: usize = 4 << 20;
 
 /// The largest request to the reflection service.
-const LARGEST_QUESTION: usize = 4 << 10;
+const MAX_REFLECTION_BYTES: usize = 4 << 10;
 
 /// The parts of the client port.
 pub struct ClientPort {
     pub cluster: ClusterService,
     pub membership: MembershipWatch,
-    pub names: Names,
+    pub allowed_hosts: AllowedHosts,
     pub store_metrics: Arc<chainfire::metrics::Metrics>,
     pub stop: CancellationToken,
 }
 
 /// This service also answers outside of a cluster.
-const CLUSTER: &str = <ClusterServiceServer<ClusterService> as NamedService>::NAME;
+const CLUSTER_SERVICE: &str = <ClusterServiceServer<ClusterService> as NamedService>::NAME;
 
-const NAMES: [&str; 17] = [
+const SERVICE_NAMES: [&str; 17] = [
     <AlertServiceServer<Api> as NamedService>::NAME,
     <VmServiceServer<Api> as NamedService>::NAME,
     <GuestServiceServer<Api> as NamedService>::NAME,
@@ -79,13 +79,13 @@ const NAMES: [&str; 17] = [
     <SnapshotServiceServer<Api> as NamedService>::NAME,
     <TransferServiceServer<Api> as NamedService>::NAME,
     <UpgradeServiceServer<Api> as NamedService>::NAME,
-    CLUSTER,
+    CLUSTER_SERVICE,
     "chainfire.Kv",
 ];
 
 /// What the client port serves.
-pub(super) fn methods() -> Result<Methods, tonic_reflection::server::Error> {
-    Methods::of(&[&NAMES[..], &["grpc.health.v1.Health"]].concat())
+pub(super) fn methods() -> Result<MethodTable, tonic_reflection::server::Error> {
+    MethodTable::for_services(&[&SERVICE_NAMES[..], &["grpc.health.v1.Health"]].concat())
 }
 
 impl ClientPort {
@@ -93,16 +93,16 @@ impl ClientPort {
         let Self {
             cluster,
             membership,
-            names,
+            allowed_hosts,
             store_metrics,
             stop,
         } = self;
         let methods = Arc::new(methods()?);
-        let calls = Calls {
-            metrics: Metrics::default(),
+        let calls = MiddlewareState {
+            metrics: ServerMetrics::default(),
             methods: Arc::clone(&methods),
-            arriving: Stock::of(arriving::KEPT_BYTES),
-            audit: Audit::start(membership.clone()),
+            request_memory: PermitPool::new(body_limits::MAX_BUFFERED_BYTES),
+            audit: AuditLog::start(membership.clone()),
             membership,
         };
         let service = Arc::new(Api::new(calls.membership.clone()));
@@ -112,68 +112,68 @@ impl ClientPort {
             membership: calls.membership.clone(),
         });
         let routes = services(service);
-        let routes = api::add_cluster_service(routes, Arc::new(cluster), LARGEST_REQUEST)
+        let routes = api::add_cluster_service(routes, Arc::new(cluster), MAX_REQUEST_BYTES)
             .add_service(
                 KvService::new(kv, stop)
                     .into_server()
-                    .max_decoding_message_size(LARGEST_REQUEST),
+                    .max_decoding_message_size(MAX_REQUEST_BYTES),
             )
             .add_service(health_service)
             .add_service(
                 methods
                     .reflection()
                     .build_v1()?
-                    .max_decoding_message_size(LARGEST_QUESTION),
+                    .max_decoding_message_size(MAX_REFLECTION_BYTES),
             )
             .add_service(
                 methods
                     .reflection()
                     .build_v1alpha()?
-                    .max_decoding_message_size(LARGEST_QUESTION),
+                    .max_decoding_message_size(MAX_REFLECTION_BYTES),
             )
             .prepare();
         // Only around gRPC: this layer would answer plain HTTP with an error.
         let grpc = tower::ServiceBuilder::new()
             .map_response(|response: http::Response<_>| response.map(axum::body::Body::new))
             .layer(GrpcWebLayer::new())
-            .service(routes.map_request(audit::passing));
+            .service(routes.map_request(audit::capture_target));
         let grpc = axum::Router::new()
             .fallback_service(grpc)
-            .layer(from_fn_with_state(calls.clone(), calls::around));
+            .layer(from_fn_with_state(calls.clone(), middleware::handle_call));
         let page = from_fn_with_state(calls.membership.clone(), page::serve);
         Ok(axum::Router::new()
-            .route(sockets::PATH, any(sockets::open).with_state(grpc.clone()))
-            .route("/metrics", get(calls::metrics).with_state((calls, store_metrics)))
+            .route(websocket::PATH, any(websocket::open).with_state(grpc.clone()))
+            .route("/metrics", get(middleware::metrics).with_state((calls, store_metrics)))
             .fallback_service(grpc)
             .layer(page)
-            .layer(from_fn_with_state(names, names::check)))
+            .layer(from_fn_with_state(allowed_hosts, allowed_hosts::check)))
     }
 }
 
 fn services(service: Arc<Api>) -> Routes {
-    let routes = api::add_vm_service(Routes::default(), service.clone(), LARGEST_REQUEST);
-    let routes = api::add_guest_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_host_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_network_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_image_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_volume_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_operation_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_user_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_upgrade_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_environment_service(routes, service.clone(), LARGEST_ENVIRONMENT);
-    let routes = api::add_alert_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_snapshot_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_backup_service(routes, service.clone(), LARGEST_REQUEST);
-    let routes = api::add_transfer_service(routes, service.clone(), LARGEST_REQUEST);
-    api::add_event_service(routes, service, LARGEST_REQUEST)
+    let routes = api::add_vm_service(Routes::default(), service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_guest_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_host_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_network_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_image_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_volume_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_operation_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_user_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_upgrade_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_environment_service(routes, service.clone(), MAX_ENVIRONMENT_BYTES);
+    let routes = api::add_alert_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_snapshot_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_backup_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_transfer_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    api::add_event_service(routes, service, MAX_REQUEST_BYTES)
 }
 
 /// A server without a cluster is healthy: it waits for its operator. Only the other services are unavailable.
 async fn report_health(health: HealthReporter, mut membership: MembershipWatch, stop: CancellationToken) {
     loop {
-        let is_inside = membership.borrow_and_update().place().is_ok();
-        for name in NAMES {
-            let serves = is_inside || name == CLUSTER;
+        let is_member = membership.borrow_and_update().member().is_ok();
+        for name in SERVICE_NAMES {
+            let serves = is_member || name == CLUSTER_SERVICE;
             let status = match serves {
                 true => ServingStatus::Serving,
                 false => ServingStatus::NotServing,
@@ -196,9 +196,9 @@ struct MemberKv {
 
 impl MemberKv {
     fn kv(&self) -> Result<Arc<dyn Kv>, KvError> {
-        let place = member_of(&self.membership);
-        place
-            .map(|place| Arc::clone(&place.backend.kv))
+        let member = current_member(&self.membership);
+        member
+            .map(|member| Arc::clone(&member.backend.kv))
             .map_err(|error| KvError::Unavailable {
                 reason: error.to_string(),
             })
@@ -207,15 +207,15 @@ impl MemberKv {
 
 #[async_trait]
 impl Kv for MemberKv {
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
         self.kv()?.get(key, consistency).await
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         self.kv()?.range(query).await
     }
 
-    async fn txn(&self, _: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, _: Txn) -> Result<TxnResult, KvError> {
         // No served method leads here. This refuses the write if one ever does.
         let reason = "the store is read-only on this port".to_owned();
         Err(KvError::Malformed { reason })

@@ -37,28 +37,28 @@ impl Port {
             "h1",
         ];
         let config = Config::load(line).unwrap();
-        let (names, stop) = (Names::of(&config), CancellationToken::new());
-        let starter = Starter {
-            identity: identity_of(&config).unwrap(),
+        let (allowed_hosts, stop) = (AllowedHosts::from_config(&config), CancellationToken::new());
+        let starter = MemberStarter {
+            identity: load_identity(&config).unwrap(),
             config,
             kvm: None,
             raft: tokio::runtime::Handle::current(),
             control: tokio::runtime::Handle::current(),
             store_metrics: Arc::default(),
-            streams: stop.clone(),
+            stop_streams: stop.clone(),
         };
         let enrolment = Arc::new(Enrolment::new(starter, "127.0.0.1:50051".parse().unwrap()));
-        enrolment.found().await.unwrap();
+        enrolment.bootstrap().await.unwrap();
         let port = ClientPort {
             cluster: ClusterService::new(Arc::clone(&enrolment)),
             membership: enrolment.membership(),
-            names,
+            allowed_hosts,
             store_metrics: Arc::default(),
             stop: stop.clone(),
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (accepts, router) = (enrolment.accepts(), port.router().unwrap());
+        let (accepts, router) = (enrolment.accept_mode(), port.router().unwrap());
         tokio::spawn(serve_clients(listener, accepts, router, stop.clone()).unwrap());
         Self {
             address,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
 
-use plasmavmc_types::{Backup, Keep, Repository, ShortName, VmId};
+use plasmavmc_types::{Backup, Repository, Retention, ShortName, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
@@ -12,18 +12,18 @@ use super::BackupError;
 const MAX_DATA_BYTES: usize = 256 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub enum WorkerRequest {
     /// Creates the repository if there is none, and otherwise checks the key.
     Create,
-    /// Answered with [`Frame::Backups`], oldest first.
+    /// Answered with [`WorkerFrame::Backups`], oldest first.
     List,
-    /// Answered with [`Frame::Backups`], [`Frame::Sizes`] and the files; then, if wanted, with the disks.
+    /// Answered with [`WorkerFrame::Backups`], [`WorkerFrame::Sizes`] and the files; then, if wanted, with the disks.
     Read {
         id: String,
         with_disks: bool,
     },
-    /// Answered with the [`Frame::Sizes`] of the parent. Then the worker takes files, disks and [`Frame::Done`], and
-    /// answers with [`Frame::Saved`].
+    /// Answered with the [`WorkerFrame::Sizes`] of the parent. Then the worker takes files, disks and [`WorkerFrame::Done`], and
+    /// answers with [`WorkerFrame::Saved`].
     Write(NewBackup),
     Delete {
         id: String,
@@ -32,7 +32,7 @@ pub enum Request {
     Expire {
         vm: VmId,
         plan: ShortName,
-        keep: Keep,
+        keep: Retention,
     },
     Prune,
     Check {
@@ -59,8 +59,8 @@ pub struct NewBackup {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Frame {
-    Request(Repository, Request),
+pub enum WorkerFrame {
+    Request(Repository, WorkerRequest),
     /// The worker is busy, and its target answers.
     Alive,
     Backups(Vec<Backup>),
@@ -80,15 +80,15 @@ pub enum Frame {
     Failed(BackupError),
 }
 
-impl Frame {
-    pub(super) fn line(&self, data: &[u8]) -> io::Result<Vec<u8>> {
+impl WorkerFrame {
+    pub(super) fn encode_header(&self, data: &[u8]) -> io::Result<Vec<u8>> {
         let mut line = serde_json::to_vec(&(self, data.len()))?;
         line.push(b'\n');
         Ok(line)
     }
 
     /// The frame in a line, and room for its data.
-    pub(super) fn of_line(line: &str) -> io::Result<(Self, Vec<u8>)> {
+    pub(super) fn parse_header(line: &str) -> io::Result<(Self, Vec<u8>)> {
         if line.is_empty() {
             return Err(io::Error::other("the process exited"));
         }
@@ -102,7 +102,7 @@ impl Frame {
     pub fn read(input: &mut dyn BufRead) -> io::Result<(Self, Vec<u8>)> {
         let mut line = String::new();
         input.read_line(&mut line)?;
-        let (frame, mut data) = Self::of_line(&line)?;
+        let (frame, mut data) = Self::parse_header(&line)?;
         input.read_exact(&mut data)?;
         Ok((frame, data))
     }
@@ -110,7 +110,7 @@ impl Frame {
     /// Writes it to standard output.
     pub fn send(&self, data: &[u8]) -> io::Result<()> {
         let mut output = io::stdout().lock();
-        output.write_all(&self.line(data)?)?;
+        output.write_all(&self.encode_header(data)?)?;
         output.write_all(data)?;
         output.flush()
     }

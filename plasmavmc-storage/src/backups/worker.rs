@@ -11,23 +11,23 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use super::{Backup, BackupError, Frame, Request, Saved};
+use super::{Backup, BackupError, BackupManifest, WorkerFrame, WorkerRequest};
 
 const PROGRAM: &str = "plasmavmc-backup";
 /// A worker says every few seconds that it is alive, but it gets the processor only after the guests.
-const SILENT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One request to a repository. Dropping it kills the process, which does the repository no harm.
 #[derive(Debug)]
-pub struct Worker {
+pub struct BackupWorker {
     _child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
 
-impl Worker {
+impl BackupWorker {
     /// Starts the program, which is beside this one.
-    pub async fn start(repository: &Repository, request: Request) -> Result<Self, BackupError> {
+    pub async fn start(repository: &Repository, request: WorkerRequest) -> Result<Self, BackupError> {
         let program = std::env::current_exe()?.with_file_name(PROGRAM);
         if !program.is_file() {
             return Err(BackupError::Worker(format!("{} is not installed", program.display())));
@@ -61,14 +61,16 @@ impl Worker {
             input,
             output: BufReader::new(output),
         };
-        worker.send(&Frame::Request(repository.clone(), request), &[]).await?;
+        worker
+            .send(&WorkerFrame::Request(repository.clone(), request), &[])
+            .await?;
         Ok(worker)
     }
 
     /// Waits while the worker is behind. If its target hangs, it ends, and this returns why.
-    pub async fn send(&mut self, frame: &Frame, data: &[u8]) -> Result<(), BackupError> {
+    pub async fn send(&mut self, frame: &WorkerFrame, data: &[u8]) -> Result<(), BackupError> {
         let written = async {
-            self.input.write_all(&frame.line(data)?).await?;
+            self.input.write_all(&frame.encode_header(data)?).await?;
             self.input.write_all(data).await
         };
         tokio::pin!(written);
@@ -77,10 +79,10 @@ impl Worker {
             tokio::select! {
                 biased;
                 written = &mut written => if written.is_ok() { return Ok(()) } else { break },
-                filled = timeout(SILENT, self.output.fill_buf()) => drop(filled.map_err(|_| silent())??),
+                filled = timeout(IDLE_TIMEOUT, self.output.fill_buf()) => drop(filled.map_err(|_| timeout_error())??),
             }
             if let (other, _) = read(&mut self.output).await?
-                && other != Frame::Alive
+                && other != WorkerFrame::Alive
             {
                 return Err(other.unexpected());
             }
@@ -88,40 +90,44 @@ impl Worker {
         Err(receive(&mut self.output).await?.0.unexpected())
     }
 
-    pub async fn receive(&mut self) -> Result<(Frame, Vec<u8>), BackupError> {
+    pub async fn receive(&mut self) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
         receive(&mut self.output).await
     }
 
     /// Waits for the end of a request without an answer.
-    pub async fn done(mut self) -> Result<(), BackupError> {
+    pub async fn wait_done(mut self) -> Result<(), BackupError> {
         match self.receive().await?.0 {
-            Frame::Done => Ok(()),
+            WorkerFrame::Done => Ok(()),
             other => Err(other.unexpected()),
         }
     }
 
     pub async fn backups(&mut self) -> Result<Vec<Backup>, BackupError> {
         match self.receive().await?.0 {
-            Frame::Backups(backups) => Ok(backups),
+            WorkerFrame::Backups(backups) => Ok(backups),
             other => Err(other.unexpected()),
         }
     }
 
     pub async fn sizes(&mut self) -> Result<BTreeMap<String, u64>, BackupError> {
         match self.receive().await?.0 {
-            Frame::Sizes(sizes) => Ok(sizes),
+            WorkerFrame::Sizes(sizes) => Ok(sizes),
             other => Err(other.unexpected()),
         }
     }
 
     /// The first part of the answer to [`Request::Read`].
-    pub async fn saved(&mut self) -> Result<Saved, BackupError> {
-        let backup = self.backups().await?.pop().ok_or_else(|| Frame::Done.unexpected())?;
+    pub async fn read_manifest(&mut self) -> Result<BackupManifest, BackupError> {
+        let backup = self
+            .backups()
+            .await?
+            .pop()
+            .ok_or_else(|| WorkerFrame::Done.unexpected())?;
         let (sizes, mut files) = (self.sizes().await?, BTreeMap::new());
         loop {
             match self.receive().await? {
-                (Frame::File(name), data) => drop(files.insert(name, data)),
-                (Frame::Done, _) => return Ok(Saved { backup, sizes, files }),
+                (WorkerFrame::File(name), data) => drop(files.insert(name, data)),
+                (WorkerFrame::Done, _) => return Ok(BackupManifest { backup, sizes, files }),
                 (other, _) => return Err(other.unexpected()),
             }
         }
@@ -129,37 +135,37 @@ impl Worker {
 
     /// Ends a [`Request::Write`].
     pub async fn finish(mut self) -> Result<Backup, BackupError> {
-        self.send(&Frame::Done, &[]).await?;
+        self.send(&WorkerFrame::Done, &[]).await?;
         match self.receive().await?.0 {
-            Frame::Saved(backup) => Ok(backup),
+            WorkerFrame::Saved(backup) => Ok(backup),
             other => Err(other.unexpected()),
         }
     }
 }
 
-fn silent() -> BackupError {
-    BackupError::Worker(format!("no response for {} s", SILENT.as_secs()))
+fn timeout_error() -> BackupError {
+    BackupError::Worker(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
 }
 
-async fn receive(output: &mut BufReader<ChildStdout>) -> Result<(Frame, Vec<u8>), BackupError> {
+async fn receive(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
     loop {
         match read(output).await? {
-            (Frame::Alive, _) => {}
+            (WorkerFrame::Alive, _) => {}
             other => return Ok(other),
         }
     }
 }
 
-async fn read(output: &mut BufReader<ChildStdout>) -> Result<(Frame, Vec<u8>), BackupError> {
+async fn read(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
     let read = async {
         let mut line = String::new();
         output.read_line(&mut line).await?;
-        let (frame, mut data) = Frame::of_line(&line)?;
+        let (frame, mut data) = WorkerFrame::parse_header(&line)?;
         output.read_exact(&mut data).await?;
         io::Result::Ok((frame, data))
     };
-    match timeout(SILENT, read).await.map_err(|_| silent())?? {
-        (Frame::Failed(error), _) => Err(error),
+    match timeout(IDLE_TIMEOUT, read).await.map_err(|_| timeout_error())?? {
+        (WorkerFrame::Failed(error), _) => Err(error),
         other => Ok(other),
     }
 }

@@ -13,13 +13,13 @@ use crate::import::SourceFormat;
 
 const BUILT_IN: &str = include_str!("images.toml");
 /// How many names are suggested for one that is unknown.
-const SUGGESTIONS: usize = 3;
+const MAX_SUGGESTIONS: usize = 3;
 /// More of a name is not compared.
 const MAX_NAME_BYTES: usize = 64;
 
 /// An image that a publisher offers.
 #[derive(Debug, Clone)]
-pub struct Offer {
+pub struct CatalogueImage {
     pub name: ImageName,
     /// For people: `Debian 13 (trixie)`.
     pub title: String,
@@ -37,13 +37,13 @@ pub enum CatalogueError {
     #[error("cannot read the image catalogue {}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("invalid image catalogue {}", path.display())]
-    Mistake { path: PathBuf, source: toml::de::Error },
+    Invalid { path: PathBuf, source: toml::de::Error },
 }
 
 /// One entry of a list, for all processors.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct CatalogueEntry {
     name: ImageName,
     title: String,
     user: UserName,
@@ -57,19 +57,19 @@ struct Entry {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct List {
+struct CatalogueFile {
     #[serde(default)]
-    image: Vec<Entry>,
+    image: Vec<CatalogueEntry>,
 }
 
-impl Entry {
+impl CatalogueEntry {
     /// The offer for a processor, if there is one.
-    fn offer(self, arch: &str) -> Option<Offer> {
+    fn for_arch(self, arch: &str) -> Option<CatalogueImage> {
         let word = match &self.arch {
             Some(words) => words.get(arch)?.as_str(),
             None => arch,
         };
-        Some(Offer {
+        Some(CatalogueImage {
             name: self.name,
             title: self.title,
             user: self.user,
@@ -83,7 +83,7 @@ impl Entry {
 
 /// What can be had by name on this host.
 #[derive(Debug, Clone)]
-pub struct Catalogue(BTreeMap<ImageName, Offer>);
+pub struct Catalogue(BTreeMap<ImageName, CatalogueImage>);
 
 impl Catalogue {
     /// The built-in offers for the processor of this host, and those of a file of the host's owner, which take
@@ -100,48 +100,52 @@ impl Catalogue {
         Ok(Self(offers))
     }
 
-    pub fn find(&self, name: &ImageName) -> Option<&Offer> {
+    pub fn find(&self, name: &ImageName) -> Option<&CatalogueImage> {
         self.0.get(name)
     }
 
-    pub fn offers(&self) -> impl Iterator<Item = &Offer> {
+    pub fn images(&self) -> impl Iterator<Item = &CatalogueImage> {
         self.0.values()
     }
 
     /// The names that are most like this one, at most three, for "did you mean".
-    pub fn nearest(&self, name: &str) -> Vec<&ImageName> {
-        let wanted = &name.as_bytes()[..name.len().min(MAX_NAME_BYTES)];
+    pub fn similar_names(&self, name: &str) -> Vec<&ImageName> {
+        let requested = &name.as_bytes()[..name.len().min(MAX_NAME_BYTES)];
         let mut close: Vec<(usize, &ImageName)> = self
             .0
             .keys()
-            .map(|known| (distance(wanted, known.as_str().as_bytes()), known))
+            .map(|known| (edit_distance(requested, known.as_str().as_bytes()), known))
             .filter(|(distance, known)| {
                 let known = known.as_str().as_bytes();
-                *distance <= wanted.len() / 3 || is_shortened(wanted, known) || is_shortened(known, wanted)
+                *distance <= requested.len() / 3 || is_subsequence(requested, known) || is_subsequence(known, requested)
             })
             .collect();
         close.sort();
-        close.into_iter().take(SUGGESTIONS).map(|(_, known)| known).collect()
+        close
+            .into_iter()
+            .take(MAX_SUGGESTIONS)
+            .map(|(_, known)| known)
+            .collect()
     }
 }
 
-fn read(path: &Path, text: &str, arch: &str) -> Result<BTreeMap<ImageName, Offer>, CatalogueError> {
-    let list: List = toml::from_str(text).map_err(|source| CatalogueError::Mistake {
+fn read(path: &Path, text: &str, arch: &str) -> Result<BTreeMap<ImageName, CatalogueImage>, CatalogueError> {
+    let list: CatalogueFile = toml::from_str(text).map_err(|source| CatalogueError::Invalid {
         path: path.to_owned(),
         source,
     })?;
-    let offers = list.image.into_iter().filter_map(|entry| entry.offer(arch));
+    let offers = list.image.into_iter().filter_map(|entry| entry.for_arch(arch));
     Ok(offers.map(|offer| (offer.name.clone(), offer)).collect())
 }
 
 /// Whether leaving out letters of `long` gives `short`, as in `debian12`.
-fn is_shortened(short: &[u8], long: &[u8]) -> bool {
+fn is_subsequence(short: &[u8], long: &[u8]) -> bool {
     let mut rest = long.iter();
     !short.is_empty() && short.iter().all(|letter| rest.any(|other| other == letter))
 }
 
 /// The edit distance: how many letters have to change.
-fn distance(a: &[u8], b: &[u8]) -> usize {
+fn edit_distance(a: &[u8], b: &[u8]) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, a) in a.iter().enumerate() {
         let mut diagonal = i;
@@ -194,12 +198,12 @@ mod tests {
             assert_eq!(offer.url, format!("http://nas/{name}"));
         }
         assert_eq!(
-            catalogue.offers().count(),
-            Catalogue::load(None).unwrap().offers().count() + 1
+            catalogue.images().count(),
+            Catalogue::load(None).unwrap().images().count() + 1
         );
 
         std::fs::write(&own, entry("mine") + "cheksums = 'http://nas/SUMS'\n").unwrap();
-        let Err(CatalogueError::Mistake { source, .. }) = Catalogue::load(Some(&own)) else {
+        let Err(CatalogueError::Invalid { source, .. }) = Catalogue::load(Some(&own)) else {
             panic!("a misspelt word was ignored");
         };
         assert!(source.to_string().contains("cheksums"), "{source}");
@@ -219,12 +223,16 @@ mod tests {
             ("", &[]),
         ];
         for (asked, meant) in table {
-            let found: Vec<&str> = catalogue.nearest(asked).into_iter().map(ImageName::as_str).collect();
+            let found: Vec<&str> = catalogue
+                .similar_names(asked)
+                .into_iter()
+                .map(ImageName::as_str)
+                .collect();
             assert!(
                 found.starts_with(meant) && found.is_empty() == meant.is_empty(),
                 "{asked}: {found:?}"
             );
         }
-        assert!(catalogue.nearest(&"é".repeat(1 << 20)).is_empty());
+        assert!(catalogue.similar_names(&"é".repeat(1 << 20)).is_empty());
     }
 }

@@ -25,14 +25,14 @@ impl Checksum {
     /// The checksum of a file in a publisher's list. If the list has only one, it is the right one whatever name stands
     /// beside it: some publishers write the name of the build there.
     pub(super) fn find(list: &str, file: &str) -> Option<Self> {
-        let entries: Vec<(&str, Self)> = list.lines().filter_map(entry).collect();
+        let entries: Vec<(&str, Self)> = list.lines().filter_map(parse_line).collect();
         let named = entries.iter().find(|(name, _)| *name == file);
         let only = entries.first().filter(|_| entries.len() == 1);
         named.or(only).map(|(_, checksum)| checksum.clone())
     }
 
     /// The checksum of the same kind of a file on this host.
-    pub(super) fn of(&self, path: &Path) -> io::Result<Self> {
+    pub(super) fn compute_for(&self, path: &Path) -> io::Result<Self> {
         let mut hash: Box<dyn DynDigest> = match self.0.len() {
             64 => Box::new(Sha256::default()),
             _ => Box::new(Sha512::default()),
@@ -47,11 +47,11 @@ impl Checksum {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Self::of_hash(&hash.finalize()))
+        Ok(Self::from_hash(&hash.finalize()))
     }
 
     /// The checksum with the bytes of a finished SHA-256 or SHA-512.
-    pub fn of_hash(hash: &[u8]) -> Self {
+    pub fn from_hash(hash: &[u8]) -> Self {
         Self(hash.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 }
@@ -71,7 +71,7 @@ impl fmt::Display for Checksum {
 }
 
 /// Reads `HASH  name`, `HASH *name`, `SHA256 (name) = HASH` or only `HASH`.
-fn entry(line: &str) -> Option<(&str, Checksum)> {
+fn parse_line(line: &str) -> Option<(&str, Checksum)> {
     let line = line.trim();
     if let Some((start, hash)) = line.rsplit_once(" = ") {
         let (_, name) = start.strip_suffix(')')?.split_once(" (")?;
@@ -116,7 +116,7 @@ mod tests {
         std::fs::write(&file, "abc").unwrap();
         for (digits, start) in [(64, "ba7816bf8f01cfea"), (128, "ddaf35a193617aba")] {
             let expected = Checksum::new(&"0".repeat(digits)).unwrap();
-            let found = expected.of(file.path()).unwrap().to_string();
+            let found = expected.compute_for(file.path()).unwrap().to_string();
             assert!(found.len() == digits && found.starts_with(start), "{found}");
         }
     }

@@ -10,7 +10,7 @@ use super::Checksum;
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     #[error("invalid download URL {url:?}: must start with https:// or http://")]
-    Address { url: String },
+    InvalidUrl { url: String },
     #[error("{url} not found: the publisher might have moved the file. Specify the new URL manually")]
     NotFound { url: String },
     #[error("failed to download {url} (HTTP status {status}): try again later")]
@@ -30,9 +30,9 @@ pub enum FetchError {
     #[error("too many redirects for {url}: specify the direct URL of the file")]
     Redirects { url: String },
     #[error("invalid response from {url}: specify the URL of another mirror")]
-    Answer { url: String, source: ureq::Error },
+    InvalidResponse { url: String, source: ureq::Error },
     #[error("the download of {url} was interrupted: try again")]
-    Broken { url: String, source: ureq::Error },
+    Interrupted { url: String, source: ureq::Error },
     #[error("{url} requires {} MiB, but only {} MiB are available: free some space first", bytes >> 20, max_bytes >> 20)]
     TooBig { url: String, bytes: u64, max_bytes: u64 },
     #[error(
@@ -50,13 +50,13 @@ pub enum FetchError {
         found: Checksum,
     },
     #[error("the download was cancelled")]
-    Stopped,
+    Cancelled,
     #[error("cannot write {}", path.display())]
     File { path: PathBuf, source: io::Error },
 }
 
 impl FetchError {
-    pub(super) fn of(url: &str, source: ureq::Error) -> Self {
+    pub(super) fn from_ureq(url: &str, source: ureq::Error) -> Self {
         let url = url.to_owned();
         match source {
             ureq::Error::RequireHttpsOnly(to) => Self::Unencrypted { url, to },
@@ -65,10 +65,10 @@ impl FetchError {
                 Self::Unreachable { url, source }
             }
             ureq::Error::Rustls(_) => Self::Certificate { url, source },
-            ureq::Error::Io(ref error) if is_of_tls(error) => Self::Certificate { url, source },
-            ureq::Error::Io(ref error) if !is_end(error) => Self::Unreachable { url, source },
-            ureq::Error::Io(_) | ureq::Error::Timeout(_) => Self::Broken { url, source },
-            _ => Self::Answer { url, source },
+            ureq::Error::Io(ref error) if is_tls_error(error) => Self::Certificate { url, source },
+            ureq::Error::Io(ref error) if !is_disconnect(error) => Self::Unreachable { url, source },
+            ureq::Error::Io(_) | ureq::Error::Timeout(_) => Self::Interrupted { url, source },
+            _ => Self::InvalidResponse { url, source },
         }
     }
 
@@ -86,12 +86,12 @@ impl FetchError {
     }
 }
 
-fn is_of_tls(error: &io::Error) -> bool {
+fn is_tls_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>())
 }
 
 /// Whether a connection ended that had been there.
-fn is_end(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof

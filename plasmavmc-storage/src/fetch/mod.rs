@@ -29,16 +29,16 @@ pub use checksum::Checksum;
 pub use error::FetchError;
 
 /// A server that says nothing for this long has gone.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Even a server that sends a byte now and then has to come to an end.
-const LONGEST_DOWNLOAD: Duration = Duration::from_secs(24 * 3600);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const MAX_REDIRECTS: u32 = 8;
 const MAX_LIST_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// What to download.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct FetchRequest<'a> {
     pub url: &'a str,
     /// Without one, nobody would notice that a part belongs to an older file, so such a download always starts anew.
     pub checksum: Option<&'a Checksum>,
@@ -52,26 +52,28 @@ pub struct Wanted<'a> {
 /// What arrived until then, or until the connection broke, stays for the next attempt; the caller owns the file. If
 /// nothing arrived, there is no file.
 pub fn fetch(
-    wanted: Wanted<'_>,
+    request: FetchRequest<'_>,
     into: &Path,
     progress: &dyn Fn(Progress) -> ControlFlow<()>,
 ) -> Result<(), FetchError> {
-    let agent = agent(wanted.url, SILENCE)?;
-    let had_bytes = download(&agent, wanted, into, progress).inspect_err(|_| remove_empty(into))?;
-    let Some(expected) = wanted.checksum else {
+    let agent = http_client(request.url, IDLE_TIMEOUT)?;
+    let had_bytes = download(&agent, request, into, progress).inspect_err(|_| remove_empty(into))?;
+    let Some(expected) = request.checksum else {
         return Ok(());
     };
-    let found = expected.of(into).map_err(|source| FetchError::file(into, source))?;
+    let found = expected
+        .compute_for(into)
+        .map_err(|source| FetchError::file(into, source))?;
     if found == *expected {
         return Ok(());
     }
     fs::remove_file(into).map_err(|source| FetchError::file(into, source))?;
     if had_bytes > 0 {
         // The part was of another file. It is gone, so this happens once.
-        return fetch(wanted, into, progress);
+        return fetch(request, into, progress);
     }
     Err(FetchError::WrongChecksum {
-        url: wanted.url.to_owned(),
+        url: request.url.to_owned(),
         expected: expected.clone(),
         found,
     })
@@ -86,9 +88,11 @@ fn remove_empty(file: &Path) {
 
 /// Reads the publisher's list of checksums, and finds that of the file at `url`.
 pub fn published_checksum(list: &str, url: &str) -> Result<Checksum, FetchError> {
-    let mut response = get(&agent(list, SILENCE)?, list, 0)?;
+    let mut response = get(&http_client(list, IDLE_TIMEOUT)?, list, 0)?;
     let body = response.body_mut().with_config().limit(MAX_LIST_BYTES).lossy_utf8(true);
-    let text = body.read_to_string().map_err(|error| FetchError::of(list, error))?;
+    let text = body
+        .read_to_string()
+        .map_err(|error| FetchError::from_ureq(list, error))?;
     let path = url.split(['?', '#']).next().unwrap_or(url);
     let file = path.rsplit('/').next().unwrap_or(path);
     Checksum::find(&text, file).ok_or_else(|| FetchError::NotListed {
@@ -102,13 +106,13 @@ pub fn published_checksum(list: &str, url: &str) -> Result<Checksum, FetchError>
     deprecated,
     reason = "the other provider is a library in C that takes a minute to build"
 )]
-pub fn agent(url: &str, silence: Duration) -> Result<Agent, FetchError> {
+pub fn http_client(url: &str, idle_timeout: Duration) -> Result<Agent, FetchError> {
     let uri: Option<Uri> = url.parse().ok();
     let scheme = uri.as_ref().and_then(Uri::scheme_str);
     let is_encrypted = match scheme {
         Some("https") => true,
         Some("http") => false,
-        _ => return Err(FetchError::Address { url: url.to_owned() }),
+        _ => return Err(FetchError::InvalidUrl { url: url.to_owned() }),
     };
     let certificates = rustls_native_certs::load_native_certs().certs;
     let roots = certificates.iter().map(|root| Certificate::from_der(root).to_owned());
@@ -121,11 +125,11 @@ pub fn agent(url: &str, silence: Duration) -> Result<Agent, FetchError> {
         .https_only(is_encrypted)
         .http_status_as_error(false)
         .max_redirects(MAX_REDIRECTS)
-        .timeout_resolve(Some(silence))
-        .timeout_connect(Some(silence))
-        .timeout_recv_response(Some(silence))
-        .timeout_per_read(Some(silence))
-        .timeout_recv_body(Some(LONGEST_DOWNLOAD));
+        .timeout_resolve(Some(idle_timeout))
+        .timeout_connect(Some(idle_timeout))
+        .timeout_recv_response(Some(idle_timeout))
+        .timeout_per_read(Some(idle_timeout))
+        .timeout_recv_body(Some(DOWNLOAD_TIMEOUT));
     // A proxy cannot reach what only this host can.
     let host = uri.as_ref().and_then(Uri::host);
     let is_local = matches!(host, Some("localhost" | "127.0.0.1" | "[::1]"));
@@ -139,7 +143,7 @@ fn get(agent: &Agent, url: &str, from: u64) -> Result<ureq::http::Response<Body>
     if from > 0 {
         request = request.header("Range", format!("bytes={from}-"));
     }
-    let response = request.call().map_err(|error| FetchError::of(url, error))?;
+    let response = request.call().map_err(|error| FetchError::from_ureq(url, error))?;
     match response.status().as_u16() {
         200 | 206 => Ok(response),
         416 if from > 0 => Ok(response),
@@ -150,16 +154,16 @@ fn get(agent: &Agent, url: &str, from: u64) -> Result<ureq::http::Response<Body>
 /// Returns how much of the file was there before.
 fn download(
     agent: &Agent,
-    wanted: Wanted<'_>,
+    request: FetchRequest<'_>,
     into: &Path,
     progress: &dyn Fn(Progress) -> ControlFlow<()>,
 ) -> Result<u64, FetchError> {
-    let Wanted { url, max_bytes, .. } = wanted;
+    let FetchRequest { url, max_bytes, .. } = request;
     let on_disk = |source| FetchError::file(into, source);
     let opened = File::options().append(true).create(true).mode(0o600).open(into);
     let mut file = opened.map_err(on_disk)?;
     let mut had_bytes = file.metadata().map_err(on_disk)?.len();
-    if wanted.checksum.is_none() {
+    if request.checksum.is_none() {
         had_bytes = 0;
     }
     let mut response = get(agent, url, had_bytes)?;
@@ -187,10 +191,10 @@ fn download(
             total_bytes,
         };
         if progress(done).is_break() {
-            return Err(FetchError::Stopped);
+            return Err(FetchError::Cancelled);
         }
         let read = body.read(&mut buffer);
-        let read = read.map_err(|error| FetchError::of(url, error.into()))?;
+        let read = read.map_err(|error| FetchError::from_ureq(url, error.into()))?;
         if read == 0 {
             return Ok(had_bytes);
         }

@@ -108,7 +108,7 @@ impl Download {
         let directory = tempfile::tempdir().unwrap();
         let right = directory.path().join("right");
         fs::write(&right, IMAGE).unwrap();
-        let checksum = Checksum::new(&"0".repeat(64)).unwrap().of(&right).unwrap();
+        let checksum = Checksum::new(&"0".repeat(64)).unwrap().compute_for(&right).unwrap();
         let into = directory.path().join("part");
         if !part.is_empty() {
             fs::write(&into, part).unwrap();
@@ -120,8 +120,8 @@ impl Download {
         }
     }
 
-    fn wanted<'a>(&'a self, url: &'a str) -> Wanted<'a> {
-        Wanted {
+    fn wanted<'a>(&'a self, url: &'a str) -> FetchRequest<'a> {
+        FetchRequest {
             url,
             checksum: Some(&self.checksum),
             max_bytes: 1 << 20,
@@ -154,7 +154,7 @@ fn a_download_goes_on_where_the_last_one_stopped_and_starts_anew_if_that_was_ano
 fn without_a_checksum_an_old_part_is_not_trusted() {
     let publisher = Publisher::start(serve(IMAGE));
     let (url, download) = (publisher.url("image"), Download::after(b"an older "));
-    let wanted = Wanted {
+    let wanted = FetchRequest {
         checksum: None,
         ..download.wanted(&url)
     };
@@ -175,7 +175,7 @@ fn a_broken_connection_leaves_what_arrived_for_the_next_attempt() {
     }));
     let (url, download) = (publisher.url("image"), Download::after(b""));
     let broken = download.fetch(&url).unwrap_err();
-    assert!(matches!(broken, FetchError::Broken { .. }), "{broken}");
+    assert!(matches!(broken, FetchError::Interrupted { .. }), "{broken}");
     assert_eq!(fs::read(&download.into).unwrap(), &IMAGE[..20]);
     download.fetch(&url).unwrap();
     assert_eq!(publisher.ranges(), [None, Some(20)]);
@@ -218,7 +218,7 @@ fn only_addresses_of_the_web_are_opened() {
         "",
     ] {
         let error = download.fetch(url).unwrap_err();
-        assert!(matches!(error, FetchError::Address { .. }), "{url}: {error}");
+        assert!(matches!(error, FetchError::InvalidUrl { .. }), "{url}: {error}");
     }
     // Nothing listens on this port.
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -228,10 +228,10 @@ fn only_addresses_of_the_web_are_opened() {
 
 #[test]
 fn an_encrypted_address_may_not_lead_to_an_unencrypted_one() {
-    let agent = agent("https://host/image", SILENCE).unwrap();
+    let agent = http_client("https://host/image", IDLE_TIMEOUT).unwrap();
     assert!(agent.config().https_only());
     let to = "http://mirror/image".to_owned();
-    let error = FetchError::of("https://host/image", ureq::Error::RequireHttpsOnly(to));
+    let error = FetchError::from_ureq("https://host/image", ureq::Error::RequireHttpsOnly(to));
     assert!(
         error
             .to_string()
@@ -248,11 +248,11 @@ fn a_silent_server_is_given_up_and_a_slow_download_can_be_stopped() {
         let _ = stream.read(&mut [0]);
     }));
     let (url, download) = (publisher.url("image"), Download::after(b""));
-    let agent = agent(&url, Duration::from_millis(200)).unwrap();
+    let agent = http_client(&url, Duration::from_millis(200)).unwrap();
     let silent = super::download(&agent, download.wanted(&url), &download.into, &|_| {
         ControlFlow::Continue(())
     });
-    assert!(matches!(silent, Err(FetchError::Broken { .. })), "{silent:?}");
+    assert!(matches!(silent, Err(FetchError::Interrupted { .. })), "{silent:?}");
 
     let stop_at_5 = |progress: Progress| match progress.done_bytes {
         5.. => ControlFlow::Break(()),
@@ -260,7 +260,7 @@ fn a_silent_server_is_given_up_and_a_slow_download_can_be_stopped() {
     };
     fs::remove_file(&download.into).unwrap();
     let stopped = fetch(download.wanted(&url), &download.into, &stop_at_5);
-    assert!(matches!(stopped, Err(FetchError::Stopped)), "{stopped:?}");
+    assert!(matches!(stopped, Err(FetchError::Cancelled)), "{stopped:?}");
     assert_eq!(fs::read(&download.into).unwrap(), &IMAGE[..5]);
 }
 

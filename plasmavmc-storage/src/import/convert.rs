@@ -15,37 +15,37 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
-use super::check::{Untrusted, refused};
-use super::partial::{IMAGE, Partial};
+use super::check::{UntrustedFile, refused};
+use super::partial::{IMAGE, PartialImage};
 use super::{ImportError, SourceFormat};
-use crate::confined::confined;
+use crate::sandbox::sandboxed_command;
 
 const MAX_MEMORY_BYTES: u64 = 4 << 30;
 /// Enough of an error message to understand it.
-const MAX_COMPLAINT_BYTES: u64 = 16 << 10;
+const MAX_STDERR_BYTES: u64 = 16 << 10;
 /// An import takes at most this long, and a second more for every MiB of its file.
-const START: Duration = Duration::from_secs(600);
+const BASE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How large an image may become, as a multiple of its file. Real images stay far below...
 const MAX_GROWTH: u64 = 100;
 /// ...and this much is allowed in any case.
-const SMALL_BYTES: u64 = 64 << 20;
+const MIN_SIZE_LIMIT_BYTES: u64 = 64 << 20;
 
 /// A file that was checked, and the place of the image that it becomes.
 pub(super) struct Conversion {
-    pub source: Untrusted,
+    pub source: UntrustedFile,
     pub format: SourceFormat,
-    pub partial: Partial,
+    pub partial: PartialImage,
     /// `None`: this process cannot choose another user.
     pub user: Option<u32>,
     pub pool: PathBuf,
     /// The space that the image may take there.
-    pub room_bytes: u64,
+    pub available_bytes: u64,
 }
 
 /// Even a slow disk has converted this much by then.
-pub(super) fn longest(bytes: u64) -> Duration {
-    START + Duration::from_secs(bytes >> 20)
+pub(super) fn conversion_timeout(bytes: u64) -> Duration {
+    BASE_TIMEOUT + Duration::from_secs(bytes >> 20)
 }
 
 impl Conversion {
@@ -62,41 +62,41 @@ impl Conversion {
             "file": { "driver": "file", "filename": "/proc/self/fd/0" },
         });
         let node = format!("json:{node}");
-        let mut command = self.confined(qemu_img).await;
+        let mut command = self.command(qemu_img).await;
         command.stdin(self.source.file.try_clone().map_err(failed)?);
-        let complaint = convert(command, &node, result, &self.partial, percent)
+        let stderr = convert(command, &node, result, &self.partial, percent)
             .await
             .map_err(failed)?;
-        complaint.map_or(Ok(()), |complaint| Err(self.explain(complaint)))
+        stderr.map_or(Ok(()), |stderr| Err(self.classify_error(stderr)))
     }
 
-    fn most_bytes(&self) -> u64 {
-        self.source.bytes.saturating_mul(MAX_GROWTH).max(SMALL_BYTES)
+    fn max_output_bytes(&self) -> u64 {
+        self.source.bytes.saturating_mul(MAX_GROWTH).max(MIN_SIZE_LIMIT_BYTES)
     }
 
-    fn explain(&self, complaint: String) -> ImportError {
-        let is_too_large = complaint.contains("File too large");
-        if is_too_large && self.most_bytes() <= self.room_bytes {
+    fn classify_error(&self, stderr: String) -> ImportError {
+        let is_too_large = stderr.contains("File too large");
+        if is_too_large && self.max_output_bytes() <= self.available_bytes {
             return refused(format!(
                 "unpacks to more than {MAX_GROWTH} times its size: possible decompression bomb"
             ));
         }
-        if is_too_large || complaint.contains("No space left") {
+        if is_too_large || stderr.contains("No space left") {
             let pool = self.pool.clone();
-            return ImportError::NoRoom { pool };
+            return ImportError::NoSpace { pool };
         }
-        ImportError::Failed { complaint }
+        ImportError::Failed { stderr }
     }
 
     /// The command that starts `qemu-img`. Its arguments are missing.
-    async fn confined(&self, qemu_img: &Path) -> Command {
-        let file_bytes = self.most_bytes().min(self.room_bytes);
+    async fn command(&self, qemu_img: &Path) -> Command {
+        let file_bytes = self.max_output_bytes().min(self.available_bytes);
         let limits = [
-            format!("--cpu={}", longest(self.source.bytes).as_secs()),
+            format!("--cpu={}", conversion_timeout(self.source.bytes).as_secs()),
             format!("--as={MAX_MEMORY_BYTES}"),
             format!("--fsize={file_bytes}"),
         ];
-        confined(qemu_img, self.user.map(|user| (user, user)), &limits).await
+        sandboxed_command(qemu_img, self.user.map(|user| (user, user)), &limits).await
     }
 }
 
@@ -106,7 +106,7 @@ pub(super) async fn convert(
     mut command: Command,
     node: &str,
     format: &str,
-    partial: &Partial,
+    partial: &PartialImage,
     percent: &AtomicU64,
 ) -> io::Result<Option<String>> {
     let mut child = command
@@ -118,18 +118,14 @@ pub(super) async fn convert(
         .launch()
         .await?;
     let (output, errors) = (child.stdout.take(), child.stderr.take());
-    let ((), complaint) = tokio::try_join!(follow(output, percent), read_complaint(errors))?;
+    let ((), stderr) = tokio::try_join!(read_progress(output, percent), read_stderr(errors))?;
     let status = child.wait().await?;
-    let complaint = if complaint.is_empty() {
-        status.to_string()
-    } else {
-        complaint
-    };
-    Ok((!status.success()).then_some(complaint))
+    let stderr = if stderr.is_empty() { status.to_string() } else { stderr };
+    Ok((!status.success()).then_some(stderr))
 }
 
 /// Reads the progress: `qemu-img` writes `(12.50/100%)` again and again.
-async fn follow(output: Option<impl AsyncRead + Unpin>, percent: &AtomicU64) -> io::Result<()> {
+async fn read_progress(output: Option<impl AsyncRead + Unpin>, percent: &AtomicU64) -> io::Result<()> {
     let Some(mut output) = output else { return Ok(()) };
     let mut buffer = [0; 256];
     loop {
@@ -145,10 +141,10 @@ async fn follow(output: Option<impl AsyncRead + Unpin>, percent: &AtomicU64) -> 
     }
 }
 
-pub(crate) async fn read_complaint(errors: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
+pub(crate) async fn read_stderr(errors: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
     let mut bytes = Vec::new();
     if let Some(errors) = errors {
-        errors.take(MAX_COMPLAINT_BYTES).read_to_end(&mut bytes).await?;
+        errors.take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await?;
     }
     Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
 }

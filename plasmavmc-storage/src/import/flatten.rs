@@ -8,49 +8,52 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::AtomicU64;
 
-use plasmavmc_kvm::images::Content;
+use plasmavmc_kvm::images::DiskContent;
 use plasmavmc_types::Progress;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::convert::convert;
-use super::partial::Partial;
-use super::{Converted, ImportError, LOOK, Pool, SourceFormat, blocking, finish, in_time, too_slow, watch};
+use super::partial::PartialImage;
+use super::{
+    ConvertedImage, ImportError, STORAGE_TIMEOUT, SourceFormat, TargetPool, blocking, finish, supervise, timed_out,
+    watch_free_space,
+};
 
 /// Converts a disk that nobody writes to a plain qcow2 image in the pool, without a backing file. The caller publishes
 /// it. `progress` is as for [`super::import`].
 pub async fn flatten(
     qemu_img: &Path,
-    disk: &Content,
-    pool: Pool<'_>,
+    disk: &DiskContent,
+    pool: TargetPool<'_>,
     progress: impl Fn(Progress) -> ControlFlow<()> + Send,
-) -> Result<Converted, ImportError> {
+) -> Result<ConvertedImage, ImportError> {
     let directory = pool.directory.to_owned();
     let begun = blocking(move || begin(&directory));
-    let partial = timeout(LOOK, begun)
+    let partial = timeout(STORAGE_TIMEOUT, begun)
         .await
-        .unwrap_or_else(|_| Err(too_slow(pool, LOOK)))?;
+        .unwrap_or_else(|_| Err(timed_out(pool, STORAGE_TIMEOUT)))?;
     let percent = AtomicU64::new(0);
     let work = async {
         tokio::select! {
             written = write(qemu_img, disk, &partial, pool, &percent) => written?,
-            error = watch(&partial, pool) => return Err(error),
+            error = watch_free_space(&partial, pool) => return Err(error),
         }
         finish(partial, SourceFormat::Qcow2, pool.directory).await
     };
-    in_time(work, &percent, disk.size_bytes, pool, progress).await
+    supervise(work, &percent, disk.size_bytes, pool, progress).await
 }
 
-fn begin(pool: &Path) -> Result<Partial, ImportError> {
-    let begun = Partial::begin(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
+fn begin(pool: &Path) -> Result<PartialImage, ImportError> {
+    let begun = PartialImage::begin(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
     begun.ok_or_else(|| ImportError::Busy { pool: pool.to_owned() })
 }
 
 async fn write(
     qemu_img: &Path,
-    disk: &Content,
-    partial: &Partial,
-    pool: Pool<'_>,
+    disk: &DiskContent,
+    partial: &PartialImage,
+    pool: TargetPool<'_>,
     percent: &AtomicU64,
 ) -> Result<(), ImportError> {
     let mut command = Command::new(qemu_img);
@@ -59,10 +62,10 @@ async fn write(
     let converted = convert(command, &disk.node, "qcow2", partial, percent).await;
     match converted.map_err(|source| ImportError::io("run qemu-img in", pool.directory, source))? {
         None => Ok(()),
-        Some(complaint) if complaint.contains("No space left") => {
+        Some(stderr) if stderr.contains("No space left") => {
             let pool = pool.directory.to_owned();
-            Err(ImportError::NoRoom { pool })
+            Err(ImportError::NoSpace { pool })
         }
-        Some(complaint) => Err(ImportError::Failed { complaint }),
+        Some(stderr) => Err(ImportError::Failed { stderr }),
     }
 }

@@ -30,18 +30,18 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep, timeout};
 
-use check::Untrusted;
-use convert::{Conversion, longest};
-use partial::{MAX_AT_ONCE, Partial, free_bytes};
+use check::UntrustedFile;
+use convert::{Conversion, conversion_timeout};
+use partial::{MAX_CONCURRENT_IMPORTS, PartialImage, free_bytes};
 
-pub(crate) use convert::read_complaint;
+pub(crate) use convert::read_stderr;
 pub use flatten::flatten;
 pub use partial::remove_leftovers;
 
 /// How often an import shows its progress, and looks at the room that is left.
 const TICK: Duration = Duration::from_millis(250);
 /// Storage that takes longer than this to show the header of a file, or to rename one, hangs.
-const LOOK: Duration = Duration::from_secs(60);
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const HASH_BUFFER_BYTES: usize = 1 << 20;
 
 /// The format of a file, as its publisher or its owner says. It is never guessed, because whoever made the file could
@@ -74,7 +74,7 @@ impl fmt::Display for SourceFormat {
 
 /// The pool that gets the image.
 #[derive(Debug, Clone, Copy)]
-pub struct Pool<'a> {
+pub struct TargetPool<'a> {
     pub directory: &'a Path,
     /// The space that imports leave free.
     pub keep_free_bytes: u64,
@@ -82,7 +82,7 @@ pub struct Pool<'a> {
 
 /// An image that is in the pool now, as [`ImageDigest::volume`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Imported {
+pub struct ImportedImage {
     pub digest: ImageDigest,
     /// The size of the disk that a guest sees.
     pub size_mb: u64,
@@ -90,19 +90,19 @@ pub struct Imported {
 }
 
 /// An image that is complete, but has no name in its pool yet. Dropping it removes it.
-pub struct Converted {
-    partial: Partial,
+pub struct ConvertedImage {
+    partial: PartialImage,
     target: PathBuf,
-    imported: Imported,
+    imported: ImportedImage,
 }
 
-impl Converted {
+impl ConvertedImage {
     pub fn digest(&self) -> ImageDigest {
         self.imported.digest
     }
 
     /// Gives the image its name. If the pool has this image already, that one stays.
-    pub async fn publish(self) -> Result<Imported, ImportError> {
+    pub async fn publish(self) -> Result<ImportedImage, ImportError> {
         let Self {
             partial,
             target,
@@ -113,8 +113,11 @@ impl Converted {
             let published = partial.publish(&target);
             published.map_err(|source| ImportError::io("create", &target, source))
         });
-        let published = timeout(LOOK, published).await;
-        published.unwrap_or(Err(ImportError::TooSlow { pool, waited: LOOK }))?;
+        let published = timeout(STORAGE_TIMEOUT, published).await;
+        published.unwrap_or(Err(ImportError::TimedOut {
+            pool,
+            waited: STORAGE_TIMEOUT,
+        }))?;
         Ok(imported)
     }
 }
@@ -125,15 +128,15 @@ pub enum ImportError {
     #[error("the image {problem}")]
     Refused { problem: String },
     #[error("not enough space for the image in {}: free some space, or use another pool", pool.display())]
-    NoRoom { pool: PathBuf },
-    #[error("{MAX_AT_ONCE} imports into {} are already in progress: wait for one to finish", pool.display())]
+    NoSpace { pool: PathBuf },
+    #[error("{MAX_CONCURRENT_IMPORTS} imports into {} are already in progress: wait for one to finish", pool.display())]
     Busy { pool: PathBuf },
     #[error("the import was cancelled")]
-    Stopped,
+    Cancelled,
     #[error("the import timed out after {} minutes: is the storage of {} slow?", waited.as_secs() / 60, pool.display())]
-    TooSlow { pool: PathBuf, waited: Duration },
-    #[error("qemu-img could not convert the image: {complaint}")]
-    Failed { complaint: String },
+    TimedOut { pool: PathBuf, waited: Duration },
+    #[error("qemu-img could not convert the image: {stderr}")]
+    Failed { stderr: String },
     #[error("cannot run qemu-img: choom, prlimit and setpriv are required (package util-linux)")]
     Program { source: io::Error },
     #[error("cannot {what} {}", path.display())]
@@ -160,50 +163,50 @@ pub async fn import(
     qemu_img: &Path,
     source: &Path,
     format: SourceFormat,
-    pool: Pool<'_>,
+    pool: TargetPool<'_>,
     progress: impl Fn(Progress) -> ControlFlow<()> + Send,
-) -> Result<Converted, ImportError> {
+) -> Result<ConvertedImage, ImportError> {
     let (path, directory, keep_free_bytes) = (source.to_owned(), pool.directory.to_owned(), pool.keep_free_bytes);
     let begun = blocking(move || begin(&path, format, directory, keep_free_bytes));
-    let conversion = timeout(LOOK, begun)
+    let conversion = timeout(STORAGE_TIMEOUT, begun)
         .await
-        .unwrap_or_else(|_| Err(too_slow(pool, LOOK)))?;
+        .unwrap_or_else(|_| Err(timed_out(pool, STORAGE_TIMEOUT)))?;
     let total_bytes = conversion.source.bytes;
     let percent = AtomicU64::new(0);
     let work = async {
         tokio::select! {
             converted = conversion.run(qemu_img, &percent) => converted?,
-            error = watch(&conversion.partial, pool) => return Err(error),
+            error = watch_free_space(&conversion.partial, pool) => return Err(error),
         }
         finish(conversion.partial, format, pool.directory).await
     };
-    in_time(work, &percent, total_bytes, pool, progress).await
+    supervise(work, &percent, total_bytes, pool, progress).await
 }
 
-fn too_slow(pool: Pool<'_>, waited: Duration) -> ImportError {
+fn timed_out(pool: TargetPool<'_>, waited: Duration) -> ImportError {
     let pool = pool.directory.to_owned();
-    ImportError::TooSlow { pool, waited }
+    ImportError::TimedOut { pool, waited }
 }
 
 /// Limits the time of a conversion, shows its progress, and ends it when the caller says so.
-async fn in_time(
-    work: impl Future<Output = Result<Converted, ImportError>>,
+async fn supervise(
+    work: impl Future<Output = Result<ConvertedImage, ImportError>>,
     percent: &AtomicU64,
     total_bytes: u64,
-    pool: Pool<'_>,
+    pool: TargetPool<'_>,
     progress: impl Fn(Progress) -> ControlFlow<()>,
-) -> Result<Converted, ImportError> {
-    let longest = longest(total_bytes);
-    let mut work = pin!(timeout(longest, work));
+) -> Result<ConvertedImage, ImportError> {
+    let limit = conversion_timeout(total_bytes);
+    let mut work = pin!(timeout(limit, work));
     let mut ticks = interval(TICK);
     loop {
         tokio::select! {
-            done = &mut work => return done.unwrap_or_else(|_| Err(too_slow(pool, longest))),
+            done = &mut work => return done.unwrap_or_else(|_| Err(timed_out(pool, limit))),
             _ = ticks.tick() => {
                 let done_bytes = total_bytes / 100 * percent.load(Ordering::Relaxed);
                 let done = Progress { done_bytes, total_bytes };
                 if progress(done).is_break() {
-                    return Err(ImportError::Stopped);
+                    return Err(ImportError::Cancelled);
                 }
             }
         }
@@ -212,17 +215,17 @@ async fn in_time(
 
 /// Checks the file, and takes a place in the pool.
 fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64) -> Result<Conversion, ImportError> {
-    let source = Untrusted::open(path)?;
+    let source = UntrustedFile::open(path)?;
     source.check(format)?;
     let in_pool = |source| ImportError::io("create an image in", &pool, source);
-    let Some(partial) = Partial::begin(&pool).map_err(in_pool)? else {
+    let Some(partial) = PartialImage::begin(&pool).map_err(in_pool)? else {
         return Err(ImportError::Busy { pool });
     };
-    let user = partial.give_away(&source.file).map_err(in_pool)?;
+    let user = partial.chown_to_sandbox(&source.file).map_err(in_pool)?;
     let free_bytes = free_bytes(&partial.image).map_err(in_pool)?;
-    let room_bytes = free_bytes.saturating_sub(keep_free_bytes);
-    if room_bytes < source.allocated_bytes {
-        return Err(ImportError::NoRoom { pool });
+    let available_bytes = free_bytes.saturating_sub(keep_free_bytes);
+    if available_bytes < source.allocated_bytes {
+        return Err(ImportError::NoSpace { pool });
     }
     Ok(Conversion {
         source,
@@ -230,25 +233,25 @@ fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64)
         partial,
         user,
         pool,
-        room_bytes,
+        available_bytes,
     })
 }
 
 /// Writes to the disk what is new in the image, so that little is left for the end. Returns when the pool gets too
 /// full.
-async fn watch(partial: &Partial, pool: Pool<'_>) -> ImportError {
+async fn watch_free_space(partial: &PartialImage, pool: TargetPool<'_>) -> ImportError {
     loop {
         sleep(TICK).await;
         let (image, directory) = (partial.image.clone(), pool.directory.to_owned());
-        let look = move || {
+        let check = move || {
             let free = image.sync_data().and_then(|()| free_bytes(&image));
             free.map_err(|source| ImportError::io("write to", &directory, source))
         };
-        match blocking(look).await {
+        match blocking(check).await {
             Ok(free_bytes) if free_bytes >= pool.keep_free_bytes => {}
             Ok(_) => {
                 let pool = pool.directory.to_owned();
-                return ImportError::NoRoom { pool };
+                return ImportError::NoSpace { pool };
             }
             Err(error) => return error,
         }
@@ -256,7 +259,7 @@ async fn watch(partial: &Partial, pool: Pool<'_>) -> ImportError {
 }
 
 /// Hashes the image while the rest of it is written to the disk.
-async fn finish(partial: Partial, format: SourceFormat, pool: &Path) -> Result<Converted, ImportError> {
+async fn finish(partial: PartialImage, format: SourceFormat, pool: &Path) -> Result<ConvertedImage, ImportError> {
     let (image, path) = (partial.image.clone(), pool.to_owned());
     let written = blocking(move || {
         let written = image.sync_data();
@@ -265,17 +268,17 @@ async fn finish(partial: Partial, format: SourceFormat, pool: &Path) -> Result<C
     let ((digest, file_bytes), ()) = tokio::try_join!(hash(partial.image.clone(), pool), written)?;
     let target = pool.join(digest.volume().as_str());
     blocking(move || {
-        let image = Untrusted::new(partial.image.clone(), &target)?;
+        let image = UntrustedFile::new(partial.image.clone(), &target)?;
         let size_bytes = match format {
             SourceFormat::Iso => image.bytes,
-            _ => image.size_of_result()?,
+            _ => image.check_converted()?,
         };
-        let imported = Imported {
+        let imported = ImportedImage {
             digest,
             size_mb: size_bytes.div_ceil(1 << 20),
             file_bytes,
         };
-        Ok(Converted {
+        Ok(ConvertedImage {
             partial,
             target,
             imported,
@@ -286,21 +289,21 @@ async fn finish(partial: Partial, format: SourceFormat, pool: &Path) -> Result<C
 
 /// Returns the digest and the length of an image in this pool.
 async fn hash(image: Arc<File>, pool: &Path) -> Result<(ImageDigest, u64), ImportError> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     spawn_blocking(move || {
         // If the import is stopped, nobody waits any more.
-        let hashed = hash_while(&image, || !tell.is_closed());
-        let _ = tell.send(hashed);
+        let hashed = hash_while(&image, || !sender.is_closed());
+        let _ = sender.send(hashed);
     });
-    let hashed = told.await.map_err(|_| ImportError::Stopped)?;
+    let hashed = receiver.await.map_err(|_| ImportError::Cancelled)?;
     hashed.map_err(|source| ImportError::io("read an image in", pool, source))
 }
 
-fn hash_while(image: &File, is_wanted: impl Fn() -> bool) -> io::Result<(ImageDigest, u64)> {
+fn hash_while(image: &File, should_continue: impl Fn() -> bool) -> io::Result<(ImageDigest, u64)> {
     let mut hash = blake3::Hasher::new();
     let mut buffer = vec![0; HASH_BUFFER_BYTES];
     let mut done_bytes = 0;
-    while is_wanted() {
+    while should_continue() {
         match image.read_at(&mut buffer, done_bytes) {
             Ok(0) => return Ok((ImageDigest::new(*hash.finalize().as_bytes()), done_bytes)),
             Ok(read) => {
@@ -319,5 +322,5 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImportError> + Send + 'static,
 ) -> Result<T, ImportError> {
     // Without a result, the whole process is ending.
-    spawn_blocking(work).await.unwrap_or(Err(ImportError::Stopped))
+    spawn_blocking(work).await.unwrap_or(Err(ImportError::Cancelled))
 }

@@ -14,34 +14,34 @@ use rustix::process::{getegid, geteuid};
 pub(super) const IMAGE: &str = "image";
 const LOCK: &str = "lock";
 /// How many images may be imported into a pool at the same time.
-pub(super) const MAX_AT_ONCE: u32 = 8;
+pub(super) const MAX_CONCURRENT_IMPORTS: u32 = 8;
 /// A user without any rights. No account has this number; other programs run as 65534 (nobody).
-const STRANGER: u32 = 65533;
+const SANDBOX_UID: u32 = 65533;
 
 /// Dropping it removes the directory, with the image unless that was published.
-pub(super) struct Partial {
+pub(super) struct PartialImage {
     pub directory: PathBuf,
     pub image: Arc<File>,
     _lock: File,
 }
 
 fn directories(pool: &Path) -> impl Iterator<Item = PathBuf> {
-    (0..MAX_AT_ONCE).map(|number| pool.join(format!(".import-{number}")))
+    (0..MAX_CONCURRENT_IMPORTS).map(|number| pool.join(format!(".import-{number}")))
 }
 
 /// Removes what a crash left behind in a pool. Imports that run, on this host or another, are left alone.
 pub fn remove_leftovers(pool: &Path) -> io::Result<()> {
     for directory in directories(pool).filter(|directory| directory.exists()) {
-        drop(Partial::take(directory)?);
+        drop(PartialImage::try_acquire(directory)?);
     }
     Ok(())
 }
 
-impl Partial {
+impl PartialImage {
     /// `None` if too many images are being imported already.
     pub fn begin(pool: &Path) -> io::Result<Option<Self>> {
         for directory in directories(pool) {
-            if let Some(partial) = Self::take(directory)? {
+            if let Some(partial) = Self::try_acquire(directory)? {
                 return Ok(Some(partial));
             }
         }
@@ -49,7 +49,7 @@ impl Partial {
     }
 
     /// `None` if another import has the directory.
-    fn take(directory: PathBuf) -> io::Result<Option<Self>> {
+    fn try_acquire(directory: PathBuf) -> io::Result<Option<Self>> {
         // Others may enter it, but open only what belongs to them.
         match DirBuilder::new().mode(0o711).create(&directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -92,12 +92,12 @@ impl Partial {
     }
 
     /// Lets a user without any rights write the image and read the source, if we may. Returns that user.
-    pub fn give_away(&self, source: &File) -> io::Result<Option<u32>> {
+    pub fn chown_to_sandbox(&self, source: &File) -> io::Result<Option<u32>> {
         if !geteuid().is_root() {
             return Ok(None);
         }
         // A file server that does not trust root has given the image to another user already, and this fails.
-        let _ = fchown(&*self.image, Some(STRANGER), Some(STRANGER));
+        let _ = fchown(&*self.image, Some(SANDBOX_UID), Some(SANDBOX_UID));
         let user = self.image.metadata()?.uid();
         if user == 0 {
             return Err(io::Error::other(
@@ -110,7 +110,7 @@ impl Partial {
 
     /// Gives the image its name in the pool, write-protected and unreadable for others. If the pool has it already, that one stays.
     pub fn publish(self, target: &Path) -> io::Result<()> {
-        // Fails where `give_away` had no effect.
+        // Fails where `chown_to_sandbox` had no effect.
         let _ = fchown(&*self.image, Some(geteuid().as_raw()), Some(getegid().as_raw()));
         self.image.set_permissions(Permissions::from_mode(0o400))?;
         self.image.sync_all()?;
@@ -128,7 +128,7 @@ pub(super) fn free_bytes(file: &File) -> io::Result<u64> {
     Ok(free.f_bavail.saturating_mul(free.f_frsize))
 }
 
-impl Drop for Partial {
+impl Drop for PartialImage {
     fn drop(&mut self) {
         // What stays is removed by the next import.
         let _ = fs::remove_file(self.directory.join(IMAGE));
@@ -150,7 +150,7 @@ mod tests {
             names.sort();
             names
         };
-        let running = Partial::begin(pool.path()).unwrap().unwrap();
+        let running = PartialImage::begin(pool.path()).unwrap().unwrap();
         // The kernel releases the lock of a process that ends.
         let crashed = pool.path().join(".import-3");
         fs::create_dir(&crashed).unwrap();
@@ -160,10 +160,10 @@ mod tests {
         remove_leftovers(pool.path()).unwrap();
         assert_eq!(names(), [".import-0"]);
 
-        let others: Vec<Partial> = (1..MAX_AT_ONCE)
-            .map(|_| Partial::begin(pool.path()).unwrap().unwrap())
+        let others: Vec<PartialImage> = (1..MAX_CONCURRENT_IMPORTS)
+            .map(|_| PartialImage::begin(pool.path()).unwrap().unwrap())
             .collect();
-        assert!(Partial::begin(pool.path()).unwrap().is_none());
+        assert!(PartialImage::begin(pool.path()).unwrap().is_none());
         drop((running, others));
         assert!(names().is_empty());
     }

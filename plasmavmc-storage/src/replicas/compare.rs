@@ -8,36 +8,36 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_types::Disk;
 use serde_json::json;
 use tokio::net::UnixStream;
 use tokio::process::Command;
 
-use super::open::CONTENT;
+use super::daemon::LOCAL_EXPORT_NAME;
 use super::{ReplicaError, StorageDaemon, close};
 use crate::map;
-use crate::nbd::Nbd;
+use crate::nbd::NbdClient;
 
-const PART_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The digests of all parts of a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Digests {
+pub struct ChunkDigests {
     pub size_bytes: u64,
-    pub parts: Vec<[u8; 32]>,
+    pub chunks: Vec<[u8; 32]>,
 }
 
-impl Digests {
+impl ChunkDigests {
     /// The parts of this disk that are different in the other one.
     pub fn differences(&self, other: &Self) -> Vec<Range<u64>> {
         let mut found: Vec<Range<u64>> = Vec::new();
-        for (number, digest) in (0..).zip(&self.parts) {
-            if other.parts.get(number as usize) == Some(digest) {
+        for (number, digest) in (0..).zip(&self.chunks) {
+            if other.chunks.get(number as usize) == Some(digest) {
                 continue;
             }
-            let start = number * PART_BYTES;
-            let end = (start + PART_BYTES).min(self.size_bytes);
+            let start = number * CHUNK_BYTES;
+            let end = (start + CHUNK_BYTES).min(self.size_bytes);
             match found.last_mut() {
                 Some(last) if last.end == start => last.end = end,
                 _ => found.push(start..end),
@@ -48,7 +48,7 @@ impl Digests {
 }
 
 /// Reads a disk that a program of QEMU's offers at a Unix socket, under this name. Parts without data are not read.
-pub async fn digests(socket: &Path, export: &str) -> io::Result<Digests> {
+pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
     // The whole path may be too long for the address of a socket.
     let (directory, name) = (
         socket.parent().unwrap_or(socket),
@@ -58,30 +58,30 @@ pub async fn digests(socket: &Path, export: &str) -> io::Result<Digests> {
     qemu_img.current_dir(directory);
     let server = json!({ "type": "unix", "path": name });
     let node = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": export } });
-    let (_, with_data) = map::blocks(qemu_img, &format!("json:{node}"), PART_BYTES, |extent| !extent.zero).await?;
+    let (_, with_data) = map::blocks(qemu_img, &format!("json:{node}"), CHUNK_BYTES, |extent| !extent.zero).await?;
     let directory = tokio::fs::File::open(directory).await?;
     let stream = UnixStream::connect(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())).await?;
-    let mut disk = Nbd::open(stream, export).await?;
+    let mut disk = NbdClient::open(stream, export).await?;
     let size_bytes = disk.size_bytes;
-    let mut parts = Vec::new();
-    let mut buffer = vec![0; PART_BYTES as usize];
+    let mut chunks = Vec::new();
+    let mut buffer = vec![0; CHUNK_BYTES as usize];
     let of_zeros = blake3::hash(&buffer);
-    for start in (0..size_bytes).step_by(PART_BYTES as usize) {
-        let length = (size_bytes - start).min(PART_BYTES);
-        if length == PART_BYTES && !with_data.contains(&start) {
-            parts.push(*of_zeros.as_bytes());
+    for start in (0..size_bytes).step_by(CHUNK_BYTES as usize) {
+        let length = (size_bytes - start).min(CHUNK_BYTES);
+        if length == CHUNK_BYTES && !with_data.contains(&start) {
+            chunks.push(*of_zeros.as_bytes());
             continue;
         }
         let part = &mut buffer[..length as usize];
         disk.read(start, part).await?;
-        parts.push(*blake3::hash(part).as_bytes());
+        chunks.push(*blake3::hash(part).as_bytes());
     }
-    Ok(Digests { size_bytes, parts })
+    Ok(ChunkDigests { size_bytes, chunks })
 }
 
 impl StorageDaemon {
     /// Reads the file of a replica that is not open.
-    pub async fn digests(&self, disk: &Disk, placed: &Placed) -> Result<Digests, ReplicaError> {
+    pub async fn digests(&self, disk: &Disk, placed: &VmResources) -> Result<ChunkDigests, ReplicaError> {
         let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
         close(path).await?;
         let disk = Disk {
@@ -89,8 +89,8 @@ impl StorageDaemon {
             ..disk.clone()
         };
         let served = self.serve(&disk, placed, false).await?;
-        let read = digests(&served.socket(), CONTENT).await;
-        served.end().await;
+        let read = digests(&served.socket(), LOCAL_EXPORT_NAME).await;
+        served.stop().await;
         read.map_err(ReplicaError::io("read", path))
     }
 }
@@ -101,9 +101,9 @@ mod tests {
 
     #[test]
     fn parts_that_differ_and_touch_are_one() {
-        let digests = |parts: &[u8]| Digests {
-            size_bytes: parts.len() as u64 * PART_BYTES - 512,
-            parts: parts.iter().map(|byte| [*byte; 32]).collect(),
+        let digests = |chunks: &[u8]| ChunkDigests {
+            size_bytes: chunks.len() as u64 * CHUNK_BYTES - 512,
+            chunks: chunks.iter().map(|byte| [*byte; 32]).collect(),
         };
         let check = |here: &[u8], there: &[u8], expected: &[Range<u64>]| {
             assert_eq!(
@@ -112,7 +112,7 @@ mod tests {
                 "{here:?} {there:?}"
             );
         };
-        let mib = PART_BYTES;
+        let mib = CHUNK_BYTES;
         check(&[1, 2, 3], &[1, 2, 3], &[]);
         check(&[1, 2, 3, 4], &[0, 0, 3, 0], &[0..2 * mib, 3 * mib..4 * mib - 512]);
         check(&[1, 2, 3], &[0, 2], &[0..mib, 2 * mib..3 * mib - 512]);
@@ -130,11 +130,11 @@ mod tests {
             500 << 10,
         );
         let qemu_img = plasmavmc_kvm::images::QemuImg::find(None).await.unwrap();
-        super::super::create(&qemu_img, &disk, &Placed::default())
+        super::super::create(&qemu_img, &disk, &VmResources::default())
             .await
             .unwrap();
         let read = async || {
-            let (daemon, placed) = (StorageDaemon::default(), Placed::default());
+            let (daemon, placed) = (StorageDaemon::default(), VmResources::default());
             let digests = tokio::time::timeout(std::time::Duration::from_secs(60), daemon.digests(&disk, &placed));
             digests.await.expect("reading it all takes minutes").unwrap()
         };
@@ -148,7 +148,7 @@ mod tests {
         let start = 400 << 30;
         assert_eq!(
             read().await.differences(&empty),
-            std::slice::from_ref(&(start..start + PART_BYTES))
+            std::slice::from_ref(&(start..start + CHUNK_BYTES))
         );
     }
 }

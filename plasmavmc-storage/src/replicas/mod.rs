@@ -13,22 +13,22 @@
 //! that was put aside.
 
 mod compare;
-mod open;
+mod daemon;
 mod stall;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{ImageError, QemuImg, layers};
-use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::Disk;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
-pub use compare::{Digests, digests};
-pub use open::{Opened, Opening, Served, StorageDaemon, close, monitor, opened};
+pub use compare::{ChunkDigests, digests};
+pub use daemon::{LocalExport, ReplicaExport, ReplicaExportParams, StorageDaemon, close, list_exports, monitor};
 pub use stall::StallWatch;
 
 /// How many files may be put aside for one disk.
@@ -37,7 +37,7 @@ const MAX_ASIDE: u32 = 1000;
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] PreflightError),
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error("cannot {what} {}", path.display())]
@@ -46,11 +46,11 @@ pub enum ReplicaError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("the storage daemon for {} failed to start: {complaint}", path.display())]
-    NotStarted { path: PathBuf, complaint: String },
+    #[error("the storage daemon for {} failed to start: {stderr}", path.display())]
+    NotStarted { path: PathBuf, stderr: String },
     #[error("process {pid} still has {} open, {} s after it was killed: the storage might be \
          unresponsive", path.display(), waited.as_secs())]
-    NotDying { path: PathBuf, pid: i32, waited: Duration },
+    KillTimedOut { path: PathBuf, pid: i32, waited: Duration },
 }
 
 impl ReplicaError {
@@ -61,7 +61,7 @@ impl ReplicaError {
 }
 
 /// Creates the file of a replica, empty. If the disk is a clone, its images have to be on this host.
-pub async fn create(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<(), ImageError> {
+pub async fn create(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Result<(), ImageError> {
     let field = format!("disks[{}]", disk.name);
     let (path, _) = placed.resolve(&field, &disk.location)?;
     match disk.backing.first() {
@@ -75,7 +75,7 @@ pub async fn create(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<()
 }
 
 /// Ends the programs of a replica, and makes it as large as the disk has become.
-pub async fn grow(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<(), ReplicaError> {
+pub async fn grow(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Result<(), ReplicaError> {
     let field = format!("disks[{}]", disk.name);
     let (path, _) = placed.resolve(&field, &disk.location)?;
     close(path).await?;
@@ -84,7 +84,7 @@ pub async fn grow(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<(), 
 }
 
 /// Gives a file another name beside its own, so that nothing overwrites it. Returns the new name.
-pub async fn put_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
+pub async fn move_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
     close(path).await?;
     let file = path.to_owned();
     let moved = spawn_blocking(move || rename_aside(&file));
@@ -117,7 +117,7 @@ mod tests {
         let disk = directory.path().join("disk");
         for number in 1..=3 {
             std::fs::write(&disk, number.to_string()).unwrap();
-            let aside = put_aside(&disk).await.unwrap();
+            let aside = move_aside(&disk).await.unwrap();
             assert!(aside.ends_with(format!("disk.aside-{number}")), "{aside:?}");
             assert!(!disk.exists());
         }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::open::processes;
+use super::daemon::find_daemons;
 
 /// A thread that has not been woken for so long waits for a disk that hangs. A slow sync wakes it now and then.
-const HANGS_AFTER: Duration = Duration::from_secs(5);
+const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
-struct Thread {
+struct ThreadStatus {
     id: u32,
     /// As in /proc/PID/status.
     state: char,
@@ -19,7 +19,7 @@ struct Thread {
     sleeps: u64,
 }
 
-fn threads(pid: i32) -> impl Iterator<Item = Thread> {
+fn threads(pid: i32) -> impl Iterator<Item = ThreadStatus> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
@@ -27,7 +27,7 @@ fn threads(pid: i32) -> impl Iterator<Item = Thread> {
     entries.filter_map(|entry| {
         let status = std::fs::read_to_string(entry.path().join("status")).ok()?;
         let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        Some(Thread {
+        Some(ThreadStatus {
             id: value("Pid:")?.parse().ok()?,
             state: value("State:")?.chars().next()?,
             sleeps: value("voluntary_ctxt_switches:")?.parse().ok()?,
@@ -51,15 +51,15 @@ pub struct StallWatch {
 
 impl StallWatch {
     /// To be called about once a second, for the files that pass.
-    pub fn look(&mut self, is_ours: impl Fn(&std::path::Path) -> bool) -> io::Result<()> {
+    pub fn poll(&mut self, is_ours: impl Fn(&std::path::Path) -> bool) -> io::Result<()> {
         let (before, now) = (std::mem::take(self), Instant::now());
-        for (opened, lifeline) in processes()?.into_iter().filter(|(opened, _)| is_ours(&opened.path)) {
+        for (opened, lifeline) in find_daemons()?.into_iter().filter(|(opened, _)| is_ours(&opened.path)) {
             let mut hangs = false;
             for thread in threads(opened.pid).filter(|thread| thread.state == 'D') {
                 let key = (opened.pid, thread.id, thread.sleeps);
                 let since = before.waiting.get(&key).copied().unwrap_or(now);
                 self.waiting.insert(key, since);
-                hangs |= now - since >= HANGS_AFTER;
+                hangs |= now - since >= STALL_THRESHOLD;
             }
             match (hangs, before.stopped.contains(&opened.pid)) {
                 (true, false) => lifeline.stop()?,

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use plasmavmc_kvm::argv::{Medium, Placed, PlacedImage};
+use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::{QemuImg, layers};
-use plasmavmc_kvm::layers::{Chain, seal_closed, switch};
+use plasmavmc_kvm::layers::{LayerChain, commit_seals, seal_offline};
 use plasmavmc_storage::replicas::StorageDaemon;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
 
@@ -43,41 +43,43 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
         (2, ["discard 1M 63M", "write -P 2 2M 1M"]),
     ] {
         io(&volume, &writes);
-        seal_closed(&qemu_img, &disk.name, &volume, &tag(number)).await.unwrap();
+        seal_offline(&qemu_img, &disk.name, &volume, &tag(number))
+            .await
+            .unwrap();
     }
-    let (path, medium, layers) = (volume.clone(), Medium::File, Vec::new());
-    let placed = Placed {
-        images: vec![PlacedImage {
+    let (path, medium, layers) = (volume.clone(), ImageMedium::File, Vec::new());
+    let placed = VmResources {
+        images: vec![ResolvedImage {
             location,
             path,
             medium,
             layers,
         }],
-        ..Placed::default()
+        ..VmResources::default()
     };
     let served = StorageDaemon::default().serve(&disk, &placed, false).await.unwrap();
     let (qmp, volume) = (served.monitor(&disk).await.unwrap(), volume.clone());
-    let chain = Chain { qmp, disk, volume };
-    let before = chain.settle().await.unwrap();
+    let chain = LayerChain { qmp, disk, volume };
+    let before = chain.recover().await.unwrap();
 
     // QEMU has not switched to the new file.
-    drop(chain.prepare(&qemu_img, &tag(3)).await.unwrap());
-    assert_eq!(layers::read(&chain.volume).unwrap().len(), 4);
-    assert_eq!(chain.settle().await.unwrap(), before);
+    drop(chain.prepare_seal(&qemu_img, &tag(3)).await.unwrap());
+    assert_eq!(layers::read_chain(&chain.volume).unwrap().len(), 4);
+    assert_eq!(chain.recover().await.unwrap(), before);
 
     // QEMU has merged two layers, and the files still have their old names.
     let upper = directory.path().join("upper");
     fs::hard_link(&before[1].path, &upper).unwrap();
     assert!(chain.merge(&before, 2, || false).await.unwrap());
-    let merged = chain.settle().await.unwrap();
+    let merged = chain.recover().await.unwrap();
     fs::rename(&before[1].path, &before[2].path).unwrap();
     fs::rename(&upper, &before[1].path).unwrap();
-    assert_eq!(layers::read(&chain.volume).unwrap(), before);
-    assert_eq!(chain.settle().await.unwrap(), merged);
+    assert_eq!(layers::read_chain(&chain.volume).unwrap(), before);
+    assert_eq!(chain.recover().await.unwrap(), merged);
 
-    let prepared = chain.prepare(&qemu_img, &tag(4)).await.unwrap();
-    switch(&chain.qmp, vec![prepared]).await.unwrap();
-    served.end().await;
+    let prepared = chain.prepare_seal(&qemu_img, &tag(4)).await.unwrap();
+    commit_seals(&chain.qmp, vec![prepared]).await.unwrap();
+    served.stop().await;
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3);
     io(
         &chain.volume,

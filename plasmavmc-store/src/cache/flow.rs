@@ -9,8 +9,8 @@
 //! arrived.
 
 use chainfire::kv::Revision;
-use plasmavmc_core::failover::liveness::gap_ms;
-use plasmavmc_core::view::Contact;
+use plasmavmc_core::failover::liveness::max_commit_gap_ms;
+use plasmavmc_core::view::ObserverContact;
 use plasmavmc_types::Timings;
 use tokio::time::Instant;
 
@@ -18,56 +18,56 @@ use crate::clock::millis;
 
 /// When commits arrived, by this server's own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Flow {
+pub struct CommitFlow {
     /// When this process began to receive commits as they happen, and the revision that the view showed then.
     listening_since: Option<(Instant, Revision)>,
     /// The time of the first commit after the last gap.
-    flowing_since: Option<Instant>,
+    gapless_since: Option<Instant>,
     last: Option<Instant>,
 }
 
-impl Flow {
+impl CommitFlow {
     /// Everything was listed. The arrival times of changes since the previous listing are unknown.
-    pub fn note_listing(&mut self, now: Instant) {
-        self.flowing_since = Some(now);
+    pub fn record_listing(&mut self, now: Instant) {
+        self.gapless_since = Some(now);
         self.last = Some(now);
     }
 
     /// The view shows everything that was committed before this process started: `revision` includes it.
-    pub fn note_listening(&mut self, now: Instant, revision: Revision) {
+    pub fn start_listening(&mut self, now: Instant, revision: Revision) {
         self.listening_since.get_or_insert((now, revision));
     }
 
     /// Everything above this revision was committed during the lifetime of this process.
-    pub fn listens_since(&self) -> Option<Revision> {
+    pub fn listening_revision(&self) -> Option<Revision> {
         self.listening_since.map(|(_, revision)| revision)
     }
 
     /// A commit arrived.
-    pub fn note_commit(&mut self, now: Instant, timings: &Timings) {
+    pub fn record_commit(&mut self, now: Instant, timings: &Timings) {
         if self.is_gap(now, timings) {
-            self.flowing_since = Some(now);
+            self.gapless_since = Some(now);
         }
         self.last = Some(now);
     }
 
-    pub fn contact(&self, now: Instant, timings: &Timings) -> Contact {
+    pub fn contact(&self, now: Instant, timings: &Timings) -> ObserverContact {
         let since = |at: Option<Instant>| at.map_or(0, |at| millis(now.saturating_duration_since(at)));
-        Contact {
-            quorum_ago_ms: None,
-            flowing_for_ms: if self.is_gap(now, timings) {
+        ObserverContact {
+            quorum_age_ms: None,
+            gapless_for_ms: if self.is_gap(now, timings) {
                 0
             } else {
-                since(self.flowing_since)
+                since(self.gapless_since)
             },
             listening_for_ms: since(self.listening_since.map(|(at, _)| at)),
-            heard_since_revision: self.listens_since(),
+            listening_since_revision: self.listening_revision(),
         }
     }
 
     fn is_gap(&self, now: Instant, timings: &Timings) -> bool {
         self.last
-            .is_none_or(|last| millis(now.saturating_duration_since(last)) > gap_ms(timings))
+            .is_none_or(|last| millis(now.saturating_duration_since(last)) > max_commit_gap_ms(timings))
     }
 }
 
@@ -81,26 +81,26 @@ mod tests {
     fn a_gap_begins_the_flow_anew_and_the_listening_goes_on() {
         let (timings, start) = (Timings::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let mut flow = Flow::default();
-        assert_eq!(flow.contact(at(0), &timings), Contact::default());
-        flow.note_listing(at(0));
-        assert_eq!(flow.contact(at(500), &timings).heard_since_revision, None);
+        let mut flow = CommitFlow::default();
+        assert_eq!(flow.contact(at(0), &timings), ObserverContact::default());
+        flow.record_listing(at(0));
+        assert_eq!(flow.contact(at(500), &timings).listening_since_revision, None);
         assert_eq!(flow.contact(at(500), &timings).listening_for_ms, 0);
-        flow.note_listening(at(0), 7);
+        flow.start_listening(at(0), 7);
         for ms in [1000, 2000, 4000] {
-            flow.note_commit(at(ms), &timings);
+            flow.record_commit(at(ms), &timings);
         }
         let contact = flow.contact(at(5000), &timings);
-        assert_eq!((contact.flowing_for_ms, contact.listening_for_ms), (5000, 5000));
-        assert_eq!(flow.contact(at(6001), &timings).flowing_for_ms, 0, "none came lately");
-        flow.note_commit(at(6001), &timings);
+        assert_eq!((contact.gapless_for_ms, contact.listening_for_ms), (5000, 5000));
+        assert_eq!(flow.contact(at(6001), &timings).gapless_for_ms, 0, "none came lately");
+        flow.record_commit(at(6001), &timings);
         let contact = flow.contact(at(7000), &timings);
-        assert_eq!((contact.flowing_for_ms, contact.listening_for_ms), (999, 7000));
-        flow.note_listing(at(7000));
-        flow.note_listening(at(7000), 9);
+        assert_eq!((contact.gapless_for_ms, contact.listening_for_ms), (999, 7000));
+        flow.record_listing(at(7000));
+        flow.start_listening(at(7000), 9);
         let contact = flow.contact(at(8000), &timings);
         assert_eq!(
-            (contact.listening_for_ms, contact.heard_since_revision),
+            (contact.listening_for_ms, contact.listening_since_revision),
             (8000, Some(7))
         );
     }

@@ -9,21 +9,21 @@
 //! ```
 //! One task owns the view, and only this task changes it. A reader sees whole batches, which are whole transactions, in
 //! the store's order. While the store is unavailable the view keeps its last state. Readers must judge how old it is
-//! ([`Cache::figures`], or a linearizable read and [`Cache::reached`]).
+//! ([`Cache::stats`], or a linearizable read and [`Cache::wait_for_revision`]).
 //!
 //! Must never: show half a transaction, invent or lose a change, or treat an unreadable value as missing without
 //! reporting it.
 
 mod flow;
-mod follow;
-mod replica;
+mod reflector;
+mod state;
 
-fn heard_by(replica: &Replica, now: Instant) -> Heard {
+fn heartbeat_ages(state: &CacheState, now: Instant) -> HeartbeatAges {
     let ago = |at: &Instant| millis(now.saturating_duration_since(*at));
-    Heard {
-        ago_ms: replica.heard.iter().map(|(host, at)| (*host, ago(at))).collect(),
+    HeartbeatAges {
+        age_ms: state.last_heartbeat.iter().map(|(host, at)| (*host, ago(at))).collect(),
         leading_for_ms: None,
-        contact: replica.flow.contact(now, &replica.view.timings()),
+        contact: state.flow.contact(now, &state.view.timings()),
     }
 }
 
@@ -37,10 +37,10 @@ use std::time::Duration;
 use chainfire::kv;
 use chainfire::kv::{Kv, Revision};
 use parking_lot::RwLock;
-use plasmavmc_core::stored::unknown::Unknown;
-use plasmavmc_core::stored::{Changed, ClusterConfig, Entry, Key, TheCluster};
-use plasmavmc_core::view::{ClusterView, Heard, Stored};
-use replica::Replica;
+use plasmavmc_core::stored::unknown::UnknownFields;
+use plasmavmc_core::stored::{Changed, ClusterConfig, Entry, Key, SingletonId};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
+use state::CacheState;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -49,11 +49,11 @@ use crate::clock::millis;
 use crate::task;
 
 /// How many batches a reader of changes may fall behind.
-const CHANGES_KEPT: usize = 1024;
+const CHANGE_BUFFER_SIZE: usize = 1024;
 
 /// One key that changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct CacheChange {
     /// The transaction that changed it. For a deletion that the cache did not see, this is an upper bound.
     pub revision: Revision,
     pub key: Key,
@@ -63,16 +63,16 @@ pub struct Change {
     pub is_unreadable: bool,
 }
 
-impl Change {
+impl CacheChange {
     /// The change as events and readers need it. `None` if the new value cannot be read.
-    pub fn told(&self) -> Option<Changed<'_>> {
+    pub fn typed(&self) -> Option<Changed<'_>> {
         (!self.is_unreadable).then(|| Changed::of(&self.key, self.before.as_ref(), self.after.as_ref()))
     }
 }
 
 /// Why a stream of changes ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ChangesError {
+pub enum ChangeStreamError {
     #[error(
         "the reader was too slow and missed {missed} batches of changes: reload and resume from \
          there"
@@ -84,16 +84,16 @@ pub enum ChangesError {
 
 /// The changes after some revision, batch by batch.
 #[derive(Debug)]
-pub struct Changes {
-    batches: broadcast::Receiver<Arc<Vec<Change>>>,
+pub struct ChangeStream {
+    batches: broadcast::Receiver<Arc<Vec<CacheChange>>>,
 }
 
-impl Changes {
+impl ChangeStream {
     /// The next batch, never empty. After an error there are no more: call [`Cache::changes`] again.
-    pub async fn next(&mut self) -> Result<Arc<Vec<Change>>, ChangesError> {
+    pub async fn next(&mut self) -> Result<Arc<Vec<CacheChange>>, ChangeStreamError> {
         self.batches.recv().await.map_err(|error| match error {
-            broadcast::error::RecvError::Lagged(missed) => ChangesError::Lagged { missed },
-            broadcast::error::RecvError::Closed => ChangesError::Stopped,
+            broadcast::error::RecvError::Lagged(missed) => ChangeStreamError::Lagged { missed },
+            broadcast::error::RecvError::Closed => ChangeStreamError::Stopped,
         })
     }
 }
@@ -102,16 +102,16 @@ impl Changes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CacheError {
     #[error("revision {wanted} was not reached within {waited_ms} ms; this server is at {at}")]
-    Late { wanted: u64, at: u64, waited_ms: u64 },
+    RevisionTimeout { wanted: u64, at: u64, waited_ms: u64 },
     #[error("the initial load of the store timed out after {waited_ms} ms")]
-    Empty { waited_ms: u64 },
+    LoadTimeout { waited_ms: u64 },
     #[error("the cache has stopped")]
     Stopped,
 }
 
 /// A value that this version cannot read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unreadable {
+pub struct UnreadableEntry {
     pub key: Key,
     pub revision: Revision,
     pub problem: String,
@@ -119,10 +119,10 @@ pub struct Unreadable {
 
 /// The cache in numbers, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Figures {
+pub struct CacheStats {
     pub revision: Revision,
     /// The cache receives every change as it happens.
-    pub is_following: bool,
+    pub is_watching: bool,
     /// For how long it has not received them; 0 while it does.
     pub behind_ms: u64,
     pub keys: usize,
@@ -143,22 +143,22 @@ pub struct Figures {
 /// A live copy of the store. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Cache {
-    shared: Arc<Shared>,
+    shared: Arc<CacheInner>,
     /// Closed when the task has ended, since only the task holds the sender.
     revision: watch::Receiver<Revision>,
-    following: watch::Receiver<Following>,
+    sync_state: watch::Receiver<CacheSyncState>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Following {
-    is_following: bool,
+struct CacheSyncState {
+    is_watching: bool,
     is_listed: bool,
     since: Instant,
 }
 
 #[derive(Debug)]
-struct Shared {
-    replica: RwLock<Replica>,
+struct CacheInner {
+    state: RwLock<CacheState>,
     changes: ChangesSender,
     listings: AtomicU64,
     batches: AtomicU64,
@@ -167,42 +167,42 @@ struct Shared {
 }
 
 /// `None` once the cache has stopped, so that readers of changes see the end.
-type ChangesSender = parking_lot::Mutex<Option<broadcast::Sender<Arc<Vec<Change>>>>>;
+type ChangesSender = parking_lot::Mutex<Option<broadcast::Sender<Arc<Vec<CacheChange>>>>>;
 
 impl Cache {
     /// Follows the store until `stop`.
     pub fn start(kv: Arc<dyn Kv>, stop: CancellationToken) -> Self {
-        let shared = Arc::new(Shared {
-            replica: RwLock::default(),
-            changes: parking_lot::Mutex::new(Some(broadcast::Sender::new(CHANGES_KEPT))),
+        let shared = Arc::new(CacheInner {
+            state: RwLock::default(),
+            changes: parking_lot::Mutex::new(Some(broadcast::Sender::new(CHANGE_BUFFER_SIZE))),
             listings: AtomicU64::new(0),
             batches: AtomicU64::new(0),
             events: AtomicU64::new(0),
             slowest_apply_us: AtomicU64::new(0),
         });
         let (revision_tx, revision) = watch::channel(0);
-        let (following_tx, following) = watch::channel(Following {
-            is_following: false,
+        let (following_tx, sync_state) = watch::channel(CacheSyncState {
+            is_watching: false,
             is_listed: false,
             since: Instant::now(),
         });
-        let follower = follow::Follower {
+        let follower = reflector::Reflector {
             kv,
             shared: Arc::clone(&shared),
             revision: revision_tx,
-            following: following_tx,
+            sync_state: following_tx,
         };
         task::spawn(follower.run(stop));
         Self {
             shared,
             revision,
-            following,
+            sync_state,
         }
     }
 
-    /// Reads the view. Changes wait meanwhile, so `look` must not await or do I/O.
-    pub fn read<R>(&self, look: impl FnOnce(&ClusterView) -> R) -> R {
-        look(&self.shared.replica.read().view)
+    /// Reads the view. Changes wait meanwhile, so `reader` must not await or do I/O.
+    pub fn read<R>(&self, reader: impl FnOnce(&ClusterView) -> R) -> R {
+        reader(&self.shared.state.read().view)
     }
 
     /// The revision that the view shows; closed when the cache has stopped.
@@ -211,139 +211,138 @@ impl Cache {
     }
 
     /// Waits until the view shows this revision.
-    pub async fn reached(&self, wanted: Revision, within: Duration) -> Result<(), CacheError> {
+    pub async fn wait_for_revision(&self, wanted: Revision, timeout: Duration) -> Result<(), CacheError> {
         let mut revision = self.revision.clone();
         let reached = revision.wait_for(|revision| *revision >= wanted);
-        match tokio::time::timeout(within, reached).await {
+        match tokio::time::timeout(timeout, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_closed)) => Err(CacheError::Stopped),
-            Err(_late) => Err(CacheError::Late {
+            Err(_late) => Err(CacheError::RevisionTimeout {
                 wanted,
                 at: *self.revision.borrow(),
-                waited_ms: millis(within),
+                waited_ms: millis(timeout),
             }),
         }
     }
 
     /// Waits until the store was listed once. Before that, the view is empty.
-    pub async fn listed(&self, within: Duration) -> Result<(), CacheError> {
-        let mut following = self.following.clone();
-        let listed = following.wait_for(|following| following.is_listed);
-        match tokio::time::timeout(within, listed).await {
+    pub async fn wait_until_loaded(&self, timeout: Duration) -> Result<(), CacheError> {
+        let mut sync_state = self.sync_state.clone();
+        let listed = sync_state.wait_for(|sync_state| sync_state.is_listed);
+        match tokio::time::timeout(timeout, listed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_closed)) => Err(CacheError::Stopped),
-            Err(_late) => Err(CacheError::Empty {
-                waited_ms: millis(within),
+            Err(_late) => Err(CacheError::LoadTimeout {
+                waited_ms: millis(timeout),
             }),
         }
     }
 
     /// When each host's last heartbeat arrived, by this server's own clock, whatever the heartbeat says.
-    pub fn heard(&self, now: Instant) -> Heard {
-        heard_by(&self.shared.replica.read(), now)
+    pub fn heartbeat_ages(&self, now: Instant) -> HeartbeatAges {
+        heartbeat_ages(&self.shared.state.read(), now)
     }
 
     /// Reads the view together with the arrival times of heartbeats, both as of the same commit. With two separate
     /// reads, a heartbeat that arrives in between would be judged by the age of the previous one, and its host would be
-    /// fenced although it is alive. `look` must not block, as in [`Self::read`].
-    pub fn look<R>(&self, now: Instant, look: impl FnOnce(&ClusterView, Heard) -> R) -> R {
-        let replica = self.shared.replica.read();
-        look(&replica.view, heard_by(&replica, now))
+    /// fenced although it is alive. `reader` must not block, as in [`Self::read`].
+    pub fn read_with_heartbeats<R>(&self, now: Instant, reader: impl FnOnce(&ClusterView, HeartbeatAges) -> R) -> R {
+        let state = self.shared.state.read();
+        reader(&state.view, heartbeat_ages(&state, now))
     }
 
     /// The revision since which this process has received every commit; `None` while it does not know.
-    pub fn listens_since(&self) -> Option<Revision> {
-        self.shared.replica.read().flow.listens_since()
+    pub fn listening_revision(&self) -> Option<Revision> {
+        self.shared.state.read().flow.listening_revision()
     }
 
     /// All changes after the current view.
-    pub fn changes(&self) -> Changes {
-        self.follow(|_| ()).1
+    pub fn changes(&self) -> ChangeStream {
+        self.read_and_subscribe(|_| ()).1
     }
 
     /// Reads the view, and returns all changes after exactly that state.
-    pub fn follow<R>(&self, look: impl FnOnce(&ClusterView) -> R) -> (R, Changes) {
-        let replica = self.shared.replica.read();
+    pub fn read_and_subscribe<R>(&self, reader: impl FnOnce(&ClusterView) -> R) -> (R, ChangeStream) {
+        let state = self.shared.state.read();
         let batches = match &*self.shared.changes.lock() {
             Some(sender) => sender.subscribe(),
             // The sender is dropped at once, so the first `next` reports that the cache has stopped.
             None => broadcast::channel(1).1,
         };
-        (look(&replica.view), Changes { batches })
+        (reader(&state.view), ChangeStream { batches })
     }
 
     /// Reads the view together with all changes that led to exactly that state; `changes` continues after it.
     pub fn catch_up<R>(
         &self,
-        changes: &mut Changes,
-        look: impl FnOnce(&ClusterView, &[Arc<Vec<Change>>]) -> R,
-    ) -> Result<R, ChangesError> {
+        changes: &mut ChangeStream,
+        reader: impl FnOnce(&ClusterView, &[Arc<Vec<CacheChange>>]) -> R,
+    ) -> Result<R, ChangeStreamError> {
         // Batches are sent while the view is locked for writing, so no others can arrive during this read.
-        let replica = self.shared.replica.read();
+        let state = self.shared.state.read();
         let mut batches = Vec::new();
         loop {
             match changes.batches.try_recv() {
                 Ok(batch) => batches.push(batch),
-                Err(broadcast::error::TryRecvError::Empty) => return Ok(look(&replica.view, &batches)),
-                Err(broadcast::error::TryRecvError::Lagged(missed)) => return Err(ChangesError::Lagged { missed }),
-                Err(broadcast::error::TryRecvError::Closed) => return Err(ChangesError::Stopped),
+                Err(broadcast::error::TryRecvError::Empty) => return Ok(reader(&state.view, &batches)),
+                Err(broadcast::error::TryRecvError::Lagged(missed)) => {
+                    return Err(ChangeStreamError::Lagged { missed });
+                }
+                Err(broadcast::error::TryRecvError::Closed) => return Err(ChangeStreamError::Stopped),
             }
         }
     }
 
     /// The settings of the cluster, once it is founded.
     pub fn config(&self) -> Option<Stored<ClusterConfig>> {
-        self.read(|view| view.config.get(&TheCluster).cloned())
+        self.read(|view| view.config.get(&SingletonId).cloned())
     }
 
     /// How many values are missing from the view because this version cannot read them.
-    pub fn problems(&self) -> usize {
-        self.shared.replica.read().unreadable.len()
+    pub fn unreadable_count(&self) -> usize {
+        self.shared.state.read().unreadable.len()
     }
 
     /// The values that this version cannot read, and why.
-    pub fn unreadable(&self) -> Vec<Unreadable> {
-        self.shared.replica.read().unreadable.values().cloned().collect()
+    pub fn unreadable(&self) -> Vec<UnreadableEntry> {
+        self.shared.state.read().unreadable.values().cloned().collect()
     }
 
     /// Why this version must not write: the stored data has another format.
     pub fn unknown_format(&self) -> Option<String> {
-        let replica = self.shared.replica.read();
-        replica
-            .unreadable
-            .get(&Key::CONFIG)
-            .map(|config| config.problem.clone())
+        let state = self.shared.state.read();
+        state.unreadable.get(&Key::CONFIG).map(|config| config.problem.clone())
     }
 
     /// What a newer version has added to the value of a key.
-    pub fn unknown_in(&self, key: &kv::Key) -> Option<Unknown> {
-        let replica = self.shared.replica.read();
+    pub fn unknown_fields(&self, key: &kv::Key) -> Option<UnknownFields> {
+        let state = self.shared.state.read();
         // Usually there is none.
-        if replica.unknown.is_empty() {
+        if state.unknown.is_empty() {
             return None;
         }
-        replica.unknown.get(&Key::parse(key)?).cloned()
+        state.unknown.get(&Key::parse(key)?).cloned()
     }
 
-    pub fn figures(&self) -> Figures {
-        let following = *self.following.borrow();
+    pub fn stats(&self) -> CacheStats {
+        let sync_state = *self.sync_state.borrow();
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let replica = self.shared.replica.read();
-        Figures {
-            revision: replica.view.revision,
-            is_following: following.is_following,
-            behind_ms: if following.is_following {
+        let state = self.shared.state.read();
+        CacheStats {
+            revision: state.view.revision,
+            is_watching: sync_state.is_watching,
+            behind_ms: if sync_state.is_watching {
                 0
             } else {
-                millis(following.since.elapsed())
+                millis(sync_state.since.elapsed())
             },
-            keys: replica.keys(),
-            vms: replica.view.vms.len(),
-            hosts: replica.view.hosts.len(),
-            operations: replica.view.operations.len(),
-            decisions: replica.view.decisions.len(),
-            requests: replica.view.requests.len(),
-            unreadable: replica.unreadable.len(),
+            keys: state.key_count(),
+            vms: state.view.vms.len(),
+            hosts: state.view.hosts.len(),
+            operations: state.view.operations.len(),
+            decisions: state.view.decisions.len(),
+            requests: state.view.requests.len(),
+            unreadable: state.unreadable.len(),
             listings: count(&self.shared.listings),
             batches: count(&self.shared.batches),
             events: count(&self.shared.events),

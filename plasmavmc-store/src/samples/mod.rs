@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
-use plasmavmc_core::stored::{Format, KeptDisks, PlacementMode, Recovery};
+use plasmavmc_core::stored::{KeptDisks, PlacementMode, Recovery, StoreFormat};
 use plasmavmc_types::*;
 use uuid::Uuid;
 
@@ -12,7 +12,9 @@ mod random;
 
 pub use random::*;
 
-use crate::{AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, Request, Token, User};
+use crate::{
+    AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, JoinTokenRecord, RequestRecord, User,
+};
 
 pub fn uuid(n: u128) -> Uuid {
     Uuid::from_u128(n)
@@ -71,7 +73,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
             vcpus: 3,
             memory_mb: 1024,
         },
-        facts: HostFacts {
+        facts: HostInfo {
             processor: None,
             pools: vec![PoolName::new("default").unwrap(), PoolName::new("nfs").unwrap()],
             shared_pools: vec![PoolName::new("nfs").unwrap()],
@@ -186,8 +188,8 @@ pub fn job() -> Operation {
     }
 }
 
-pub fn request() -> Request {
-    Request {
+pub fn request() -> RequestRecord {
+    RequestRecord {
         content_sha256: [7; 32],
         vm: Some(vm_id(1)),
         operation: Some(OperationId::from_uuid(uuid(5))),
@@ -195,8 +197,8 @@ pub fn request() -> Request {
     }
 }
 
-pub fn token() -> Token {
-    Token {
+pub fn token() -> JoinTokenRecord {
+    JoinTokenRecord {
         secret_sha256: [9; 32],
         expires_at_ms: 1_700_000_000_000,
         uses_left: 2,
@@ -223,7 +225,7 @@ pub fn audit_record() -> AuditRecord {
         call: "DeleteImage".to_owned(),
         target: "debian-12".to_owned(),
         outcome: CallOutcome::Refused("only an admin may do this".to_owned()),
-        again: 3,
+        repeats: 3,
     }
 }
 
@@ -234,7 +236,7 @@ pub fn config() -> ClusterConfig {
         failover_after_ms: 5000,
     };
     ClusterConfig {
-        format: Format,
+        format: StoreFormat,
         timings: Timings::new(fields).unwrap(),
         placement: PlacementMode::Pack,
         // The value in a cluster that was never recovered.
@@ -268,7 +270,7 @@ pub fn status() -> VmStatus {
         }),
         qemu: Some(QemuRunState::IoError),
         agent: AgentHealth::NotResponding,
-        last_exit: Some(Exit::Signal(9)),
+        last_exit: Some(QemuExit::Signal(9)),
         conditions: vec![Condition {
             name: label("crashed"),
             text: "QEMU died".to_owned(),
@@ -277,7 +279,7 @@ pub fn status() -> VmStatus {
         generation: 6,
         since_ms: 1_700_000_000_700,
         volumes: BTreeSet::new(),
-        guest: GuestFacts::default(),
+        guest: ReportedGuestInfo::default(),
         ready_since_ms: None,
     })
     .unwrap()
@@ -358,7 +360,7 @@ pub fn full_record() -> VmRecord {
         restart: RestartPolicy::OnCrash { tries: 5, window_s: 60 },
         depends_on: vec![Dependency {
             vm: vm_id(8),
-            until: DependencyReached::Running,
+            until: DependencyCondition::Running,
         }],
         start_delay_s: 5,
         start_paused: true,
@@ -372,11 +374,11 @@ pub fn full_record() -> VmRecord {
         },
         ..VmSpecFields::new(VmName::new("web-1").unwrap(), 4, 2048)
     });
-    VmRecord::from_parts(VmRecordParts {
+    VmRecord::from_fields(VmRecordFields {
         id: vm_id(1),
         number: VmNumber::new(101).unwrap(),
         spec: spec.unwrap(),
-        power: PowerWanted::Off,
+        power: DesiredPower::Off,
         generation: Generation::from_raw(6),
         deleted: true,
         keeps_disks: false,
@@ -399,7 +401,7 @@ pub fn environment() -> Environment {
             EnvironmentObject::Image(image().name),
         ]
         .into(),
-        scripts: [DoneScript {
+        scripts: [CompletedScript {
             vm: vm_id(1),
             name: label("packages"),
             sha256: "00ff".to_owned(),
@@ -410,29 +412,29 @@ pub fn environment() -> Environment {
     }
 }
 
-pub fn copies() -> Copies {
-    let copy = |state, left_at_ms| Copy {
-        id: CopiesEpoch::FIRST,
+pub fn copies() -> ReplicaRecord {
+    let copy = |state, left_at_ms| Replica {
+        id: ReplicaEpoch::FIRST,
         state,
         boot: Some(BootId::from_uuid(uuid(0xb2))),
-        export: CopiesEpoch::from_raw(7),
-        full: true,
-        drop: true,
+        export: ReplicaEpoch::from_raw(7),
+        needs_full_sync: true,
+        is_surplus: true,
         left_at_ms,
     };
-    Copies {
-        epoch: CopiesEpoch::from_raw(9),
+    ReplicaRecord {
+        epoch: ReplicaEpoch::from_raw(9),
         live: true,
         clean: false,
-        moving: Some(CopiesMove {
+        moving: Some(ReplicaMigration {
             to: host_id(2),
             attempt: AttemptId::from_uuid(uuid(4)),
         }),
-        copies: [
-            (host_id(2), copy(CopyState::In, 0)),
-            (host_id(3), copy(CopyState::Out, 17)),
-            (host_id(4), copy(CopyState::Copying, 0)),
-            (host_id(5), copy(CopyState::Spared, 0)),
+        replicas: [
+            (host_id(2), copy(ReplicaState::InSync, 0)),
+            (host_id(3), copy(ReplicaState::OutOfSync, 17)),
+            (host_id(4), copy(ReplicaState::Syncing, 0)),
+            (host_id(5), copy(ReplicaState::Diverged, 0)),
         ]
         .into(),
     }
@@ -457,7 +459,7 @@ fn migration() -> plasmavmc_types::Migration {
         to: side(3),
         copies_disks: true,
         bandwidth_mb: std::num::NonZeroU64::new(50),
-        receiver: Some(plasmavmc_types::Receiver { process, leased: true }),
+        receiver: Some(plasmavmc_types::MigrationReceiver { process, leased: true }),
     }
 }
 
@@ -480,9 +482,9 @@ pub fn one_of_each() -> Vec<Entry> {
         full_record().into(),
         Entry::Placement(vm, placement),
         Entry::Status(vm, status()),
-        Entry::Copies(vm, copies()),
+        Entry::Replicas(vm, copies()),
         Entry::Migration(vm, migration()),
-        Entry::Points(vm, points::of_vm()),
+        Entry::Snapshots(vm, points::of_vm()),
         Entry::PoolStamps(host, [(PoolName::new("default").unwrap(), 17)].into()),
         Entry::Name(VmName::new("web-1").unwrap(), vm),
         Entry::Number(VmNumber::new(101).unwrap(), vm),
@@ -507,7 +509,7 @@ pub fn one_of_each() -> Vec<Entry> {
         Entry::Audit(decided, audit_record()),
         environment().into(),
         Entry::Login(TokenId::new("l-2").unwrap(), login()),
-        Entry::Alerts(super::TheCluster, alerts()),
+        Entry::Alerts(super::SingletonId, alerts()),
         Entry::BackupTarget(points::name("nas"), points::target()),
         Entry::BackupPlan(points::name("nightly"), points::plan()),
     ]
@@ -528,7 +530,7 @@ fn login() -> super::Login {
 }
 
 fn alerts() -> super::Alerts {
-    let mail = super::Mail {
+    let mail = super::MailConfig {
         server: "smtps://mail.lan".to_owned(),
         user: "u".to_owned(),
         password: "p".to_owned(),

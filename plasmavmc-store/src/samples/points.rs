@@ -1,8 +1,8 @@
 //! Samples of what is stored about snapshots and backups.
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, BootedBackup, Consistency, Keep, LastBackup, OperationId,
-    Repository, RestorePoints, ShortName, Snapshot, Volume,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, BootedBackup, Consistency, LastBackup, OperationId,
+    Repository, RestorePoints, Retention, ShortName, Snapshot, Volume,
 };
 
 pub fn name(text: &str) -> ShortName {
@@ -81,7 +81,7 @@ pub fn plan() -> BackupPlan {
         vm_ids: [].into(),
         time_zone: None,
         created_at_ms: None,
-        keep: Keep {
+        keep: Retention {
             last: 1,
             daily: 2,
             weekly: 3,
@@ -89,6 +89,6 @@ pub fn plan() -> BackupPlan {
             yearly: 5,
         },
         test_every_s: None,
-        at_once: 2.try_into().unwrap(),
+        parallel: 2.try_into().unwrap(),
     }
 }

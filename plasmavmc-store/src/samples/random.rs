@@ -12,7 +12,7 @@ use proptest::sample::select;
 use uuid::Uuid;
 
 use super::{label, vm_id, volume};
-use crate::Request;
+use crate::RequestRecord;
 
 /// The name of a user in a guest.
 const USER: &str = "[a-z_][a-z0-9_-]{0,31}";
@@ -137,7 +137,7 @@ prop_compose! {
         ],
         depends_on in option::of((any_uuid(), any::<bool>())),
         start_delay_s in 0u32..=3600,
-        (start_paused, protected, tpm) in any::<(bool, bool, bool)>(),
+        (start_paused, deletion_protection, tpm) in any::<(bool, bool, bool)>(),
         label in option::of((any_name(), any_name())),
         hosts in option::of(any_name()),
         vms in option::of((any::<u64>(), any::<u64>())),
@@ -146,7 +146,7 @@ prop_compose! {
     ) -> VmSpecFields {
         let dependency = |(vm, is_running)| Dependency {
             vm: VmId::from_uuid(vm),
-            until: if is_running { DependencyReached::Running } else { DependencyReached::Ready },
+            until: if is_running { DependencyCondition::Running } else { DependencyCondition::Ready },
         };
         let (apart, together) = vms.unzip();
         let vm = |n: u64, side: u128| vm_id(u128::from(n) << 8 | side);
@@ -158,15 +158,15 @@ prop_compose! {
             depends_on: depends_on.map(dependency).into_iter().collect(),
             start_delay_s,
             start_paused,
-            protected,
+            deletion_protection,
             notes: String::new(),
             tpm,
             cloud_init,
             exposed_ports: exposed.map(exposed_port).into_iter().collect(),
             allowed_ports: allowed.map(|port| AllowedPorts::new(&format!("{port}-65535")).unwrap()),
             ready_when: match allowed {
-                Some(port) => NonZeroU16::new(port).map(ReadyWhen::Port),
-                None => (agent != AgentPolicy::None).then(|| ReadyWhen::Script("true".to_owned())),
+                Some(port) => NonZeroU16::new(port).map(ReadyCondition::Port),
+                None => (agent != AgentPolicy::None).then(|| ReadyCondition::Script("true".to_owned())),
             },
             labels: label.map(|(key, value)| (LabelKey::new(key).unwrap(), LabelValue::new(value).unwrap())).into_iter().collect(),
             affinity: Affinity {
@@ -237,11 +237,11 @@ prop_compose! {
         (is_on, deleted, keeps_disks) in any::<(bool, bool, bool)>(),
         created_at_ms in any::<u64>(),
     ) -> VmRecord {
-        VmRecord::from_parts(VmRecordParts {
+        VmRecord::from_fields(VmRecordFields {
             id: VmId::from_uuid(id),
             number: VmNumber::new(number).unwrap(),
             spec,
-            power: if is_on && !deleted { PowerWanted::On } else { PowerWanted::Off },
+            power: if is_on && !deleted { DesiredPower::On } else { DesiredPower::Off },
             generation: Generation::from_raw(generation),
             deleted,
             keeps_disks: deleted && keeps_disks,
@@ -276,7 +276,7 @@ prop_compose! {
             AgentHealth::NotAsked, AgentHealth::Responding, AgentHealth::NotResponding, AgentHealth::NotInstalled,
         ]),
         last_exit in option::of(prop_oneof![
-            any::<i32>().prop_map(Exit::Code), any::<i32>().prop_map(Exit::Signal), Just(Exit::Unseen),
+            any::<i32>().prop_map(QemuExit::Code), any::<i32>().prop_map(QemuExit::Signal), Just(QemuExit::Unseen),
         ]),
         text in option::of(".{0,50}"),
         crashes_at_ms in vec(any::<u64>(), 0..10),
@@ -300,7 +300,7 @@ prop_compose! {
             generation,
             since_ms,
             volumes: volumes.into_iter().map(volume).collect(),
-            guest: GuestFacts {
+            guest: ReportedGuestInfo {
                 addresses: addresses.into_iter().map(Into::into).collect(),
                 cloud_init_errors,
             },
@@ -437,8 +437,9 @@ fn any_private() -> impl Strategy<Value = NetworkKind> {
         let within = Ipv4Net::new(Ipv4Addr::new(10, a, b, c), size).unwrap();
         within.trunc()
     });
-    (1u16..=9999, subnet, any::<bool>())
-        .prop_map(|(number, subnet, internet)| NetworkKind::Private(Private::new(number, subnet, internet).unwrap()))
+    (1u16..=9999, subnet, any::<bool>()).prop_map(|(number, subnet, internet)| {
+        NetworkKind::Private(PrivateNetwork::new(number, subnet, internet).unwrap())
+    })
 }
 
 pub fn any_network() -> impl Strategy<Value = Network> {
@@ -461,7 +462,7 @@ prop_compose! {
     ) -> HostRecord {
         let departure = departure.map(|(instance, stays, until_ms, migrate_until_ms)| Departure {
             instance: InstanceNonce::from_uuid(instance),
-            leaving: if stays { Leaving::Stay } else { Leaving::Move },
+            leaving: if stays { DeparturePolicy::Stay } else { DeparturePolicy::Move },
             until_ms,
             migrate_until_ms,
         });
@@ -472,7 +473,7 @@ prop_compose! {
             .with_cluster_address(has_cluster_address.then_some(address))
             .with_witness(witness)
             .with_departure(departure)
-            .with_migrations(migrations)
+            .with_parallel_migrations(migrations)
     }
 }
 
@@ -499,24 +500,24 @@ prop_compose! {
         (accelerator, version) in (".{0,50}", ".{0,20}"),
         warnings in vec(".{0,50}", 0..3),
     ) -> Heartbeat {
-        let place = PoolPlace { directory: "/srv/pool".into(), free_mb: memory_mb / 2, size_mb: memory_mb, is_declared_shared: false };
+        let place = PoolInfo { directory: "/srv/pool".into(), free_mb: memory_mb / 2, size_mb: memory_mb, is_declared_shared: false };
         Heartbeat::new(HeartbeatFields {
             epoch: session.epoch,
             instance: session.instance,
             boot_id: session.boot_id,
             sequence: HeartbeatSequence(sequence),
             lease_ms,
-            failover_ms: spare_ms.map_or(0, |spare_ms| Timings::least_failover_ms(lease_ms) + spare_ms),
+            failover_ms: spare_ms.map_or(0, |spare_ms| Timings::min_failover_ms(lease_ms) + spare_ms),
             capacity: Capacity { vcpus, memory_mb },
             usage: Usage { vms, vcpus: vcpus_used, memory_mb: memory_used_mb },
-            facts: HostFacts {
+            facts: HostInfo {
                 processor: None,
                 pool_ids: pools.iter().map(|pool| (pool.clone(), PoolId::from_uuid(session.boot_id.as_uuid()))).collect(),
                 pool_places: pools.iter().map(|pool| (pool.clone(), place.clone())).collect(),
                 shared_pools: pools.iter().take(1).cloned().collect(),
                 pools,
                 bridges: vec![BridgeName::new("br0").unwrap()],
-                uplink: Some(CardName::new("eth0").unwrap()),
+                uplink: Some(InterfaceName::new("eth0").unwrap()),
                 absent_pools: vec![PoolName::new("nas").unwrap()],
                 files: vec!["/isos/a.iso".into()],
                 kvm_problem: Some(accelerator.clone()),
@@ -551,8 +552,8 @@ prop_compose! {
         content_sha256 in any::<[u8; 32]>(),
         (vm, operation) in (option::of(any_uuid()), option::of(any_uuid())),
         at_ms in any::<u64>(),
-    ) -> Request {
-        Request {
+    ) -> RequestRecord {
+        RequestRecord {
             content_sha256,
             vm: vm.map(VmId::from_uuid),
             operation: operation.map(OperationId::from_uuid),

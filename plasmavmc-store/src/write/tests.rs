@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use chainfire::kv::memory::MemoryKv;
-use chainfire::kv::{Consistency, GetAnswer, RangeAnswer, RangeQuery, TxnAnswer, WatchStream};
+use chainfire::kv::{Consistency, GetResult, RangePage, RangeQuery, TxnResult, WatchStream};
 use plasmavmc_core::view::{Stored, VmView};
 use plasmavmc_types::{
     Incarnation, MacAddress, NetworkAddress, Nic, NicNetwork, OperationState, Placement, RequestId, VmName, VmRecord,
@@ -13,7 +13,7 @@ use super::*;
 use crate::samples::*;
 
 async fn get(kv: &MemoryKv, key: Key) -> Option<Stored<Entry>> {
-    let stored = kv.get(row(&key), Consistency::Linearizable).await.unwrap().kv?;
+    let stored = kv.get(kv_key(&key), Consistency::Linearizable).await.unwrap().kv?;
     Some(Stored::new(key.decode(&stored.value).unwrap(), stored.mod_revision))
 }
 
@@ -27,7 +27,7 @@ async fn is_empty(kv: &MemoryKv) -> bool {
 
 #[track_caller]
 fn assert_raced(outcome: Result<Committed, WriteError>) {
-    assert_eq!(outcome, Err(WriteError::Raced));
+    assert_eq!(outcome, Err(WriteError::Conflict));
 }
 
 fn placement() -> Entry {
@@ -139,11 +139,11 @@ async fn requests_and_operations_are_new_when_they_are_made() {
         let asked = Transaction::new()
             .create(Entry::Request(id.clone(), request()))
             .create(operation(5));
-        commit(&kv, asked.because(decision(17)))
+        commit(&kv, asked.with_decision(decision(17)))
     };
     let asked = ask().await.unwrap().revision;
     assert_raced(ask().await);
-    let moved = operation(5).moved(OperationState::Done, "", 2);
+    let moved = operation(5).with_state(OperationState::Done, "", 2);
     let seen = Stored::new(operation(5), asked);
     let end = || commit(&kv, Transaction::new().replace_operation(&seen, moved.clone()));
     end().await.unwrap();
@@ -167,12 +167,12 @@ async fn a_forgotten_vm_leaves_nothing_and_only_as_it_was_seen() {
         ..VmView::default()
     };
     let placed = commit(&kv, Transaction::new().create(placement())).await.unwrap();
-    assert_raced(commit(&kv, Transaction::new().forget_vm(id, &seen)).await);
+    assert_raced(commit(&kv, Transaction::new().purge_vm(id, &seen)).await);
     let Entry::Placement(_, at) = placement() else {
         unreachable!()
     };
     seen.placement = Some(Stored::new(at, placed.revision));
-    commit(&kv, Transaction::new().forget_vm(id, &seen)).await.unwrap();
+    commit(&kv, Transaction::new().purge_vm(id, &seen)).await.unwrap();
     assert!(is_empty(&kv).await);
 }
 
@@ -187,7 +187,7 @@ async fn a_vm_gets_a_name_that_nobody_has() {
         let spec = record(1).spec().edit(|fields| fields.name = to).unwrap();
         let next = record(1).with_spec(spec).unwrap();
         let renamed = Transaction::new().expect(Key::VmRecord(vm_id(1)), 1);
-        commit(&kv, renamed.change_vm(&record(1), next))
+        commit(&kv, renamed.update_vm(&record(1), next))
     };
     assert_raced(renamed("vm-2").await);
     renamed("web").await.unwrap();
@@ -224,7 +224,7 @@ async fn an_address_belongs_to_one_vm_until_that_gives_it_up() {
     let change = |seen: Revision, from: u8, to: u8| {
         let (from, to) = (addressed(1, from), addressed(1, to));
         let change = Transaction::new().expect(Key::VmRecord(vm_id(1)), seen);
-        commit(&kv, change.change_vm(&from, to))
+        commit(&kv, change.update_vm(&from, to))
     };
     assert_raced(change(1, 10, 11).await);
     let changed = change(1, 10, 12).await.unwrap().revision;
@@ -247,15 +247,15 @@ struct Silent;
 
 #[async_trait]
 impl Kv for Silent {
-    async fn get(&self, _: kv::Key, _: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, _: kv::Key, _: Consistency) -> Result<GetResult, KvError> {
         std::future::pending().await
     }
 
-    async fn range(&self, _: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, _: RangeQuery) -> Result<RangePage, KvError> {
         std::future::pending().await
     }
 
-    async fn txn(&self, _: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, _: Txn) -> Result<TxnResult, KvError> {
         std::future::pending().await
     }
 
@@ -276,9 +276,9 @@ async fn a_store_that_does_not_answer_may_have_written() {
 
 #[tokio::test]
 async fn the_stores_own_refusals_are_passed_on() {
-    let limits = chainfire::kv::Limits {
+    let limits = chainfire::kv::KvLimits {
         txn_ops: 2,
-        ..chainfire::kv::Limits::default()
+        ..chainfire::kv::KvLimits::default()
     };
     let outcome = commit(&MemoryKv::new(limits), Transaction::new().create_vm(record(1))).await;
     assert!(

@@ -16,7 +16,7 @@ fn heartbeat() -> HeartbeatFields {
             memory_mb: 16_384,
         },
         usage: Usage::default(),
-        facts: HostFacts::default(),
+        facts: HostInfo::default(),
     }
 }
 
@@ -104,7 +104,7 @@ fn a_heartbeat_leaves_a_margin_between_its_lease_and_a_fence_or_does_not_say_whe
 
 #[test]
 fn facts_are_few_and_short() {
-    let check = |change: fn(&mut HostFacts), field: &str| {
+    let check = |change: fn(&mut HostInfo), field: &str| {
         let mut fields = heartbeat();
         change(&mut fields.facts);
         let refused = Heartbeat::new(fields).unwrap_err();

@@ -15,10 +15,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::task::{DiskWork, Progress, RepositoryWork, Task};
+pub use self::task::{DiskTask, Progress, RepositoryTask, Task};
 pub use self::workflow::{
-    GuestPatch, HostUpgrade, PatchPhase, PatchProgress, Probe, RebootPolicy, UpgradePhase, UpgradeProgress, WorkAction,
-    WorkItem, Workflow, WorkflowKind,
+    GuestPatch, HostUpgrade, PatchPhase, PatchProgress, ReadinessProbe, RebootPolicy, UpgradePhase, UpgradeProgress,
+    WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 use crate::{Epoch, HostId, OperationId, Role, VmId};
 
@@ -48,7 +48,7 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             OperationKind::Create => "create",
             OperationKind::Start => "start",
@@ -77,7 +77,7 @@ impl OperationKind {
 
     /// Whether the operation is an order that the host carries out on a running QEMU. The others change what is
     /// stored about the VM, and end once the hosts have followed.
-    pub const fn is_order(self) -> bool {
+    pub const fn is_host_command(self) -> bool {
         !matches!(
             self,
             OperationKind::Create | OperationKind::Start | OperationKind::Migrate | OperationKind::Delete
@@ -87,7 +87,7 @@ impl OperationKind {
 
 impl fmt::Display for OperationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.word())
+        f.pad(self.as_str())
     }
 }
 
@@ -105,7 +105,7 @@ pub enum OperationState {
 
 impl OperationState {
     /// Whether this state is final.
-    pub const fn is_ended(&self) -> bool {
+    pub const fn is_finished(&self) -> bool {
         matches!(
             self,
             OperationState::Done | OperationState::Failed(_) | OperationState::Cancelled
@@ -126,7 +126,7 @@ pub struct OperationError {
 }
 
 /// The most steps that an operation keeps.
-const MOST_STEPS: usize = 8;
+const MAX_STEPS: usize = 8;
 
 /// A step of an operation, and when it began.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,7 +202,7 @@ impl Operation {
     }
 
     /// Whether this is a lifecycle operation whose action passes the test.
-    pub fn is(&self, test: impl FnOnce(OperationKind) -> bool) -> bool {
+    pub fn has_action(&self, test: impl FnOnce(OperationKind) -> bool) -> bool {
         self.action().is_some_and(test)
     }
 
@@ -224,16 +224,16 @@ impl Operation {
 
     /// For people: `backup of VM web`.
     pub fn title(&self) -> String {
-        format!("{} of {}", self.task.word(), self.task.subject())
+        format!("{} of {}", self.task.verb(), self.task.subject())
     }
 
-    pub fn is_ended(&self) -> bool {
-        self.state.is_ended()
+    pub fn is_finished(&self) -> bool {
+        self.state.is_finished()
     }
 
     /// The operation in another state.
     #[must_use]
-    pub fn moved(&self, state: OperationState, step: impl Into<String>, now_ms: u64) -> Self {
+    pub fn with_state(&self, state: OperationState, step: impl Into<String>, now_ms: u64) -> Self {
         let step = step.into();
         let mut steps = self.steps.clone();
         if step != self.step && !step.is_empty() {
@@ -241,7 +241,7 @@ impl Operation {
                 at_ms: now_ms,
                 text: step.clone(),
             });
-            steps.drain(..steps.len().saturating_sub(MOST_STEPS));
+            steps.drain(..steps.len().saturating_sub(MAX_STEPS));
         }
         Self {
             state,
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn every_kind_has_its_own_word_and_survives_json() {
-        let words: BTreeSet<&str> = ALL.into_iter().map(OperationKind::word).collect();
+        let words: BTreeSet<&str> = ALL.into_iter().map(OperationKind::as_str).collect();
         assert_eq!(
             words.len(),
             ALL.len() - 2,
@@ -323,14 +323,14 @@ mod tests {
         for kind in ALL {
             let json = serde_json::to_string(&kind).unwrap();
             assert_eq!(serde_json::from_str::<OperationKind>(&json).unwrap(), kind, "{json}");
-            assert_eq!(kind.to_string(), kind.word());
+            assert_eq!(kind.to_string(), kind.as_str());
         }
     }
 
     #[test]
     fn orders_are_carried_out_by_the_host_and_the_rest_ends_by_itself() {
-        let orders = ALL.into_iter().filter(|kind| kind.is_order());
-        let words: BTreeSet<&str> = orders.map(OperationKind::word).collect();
+        let orders = ALL.into_iter().filter(|kind| kind.is_host_command());
+        let words: BTreeSet<&str> = orders.map(OperationKind::as_str).collect();
         assert_eq!(
             words,
             BTreeSet::from(["stop", "reboot", "restart", "reset", "pause", "resume"])
@@ -359,7 +359,7 @@ mod tests {
         ];
         for (state, is_ended) in table {
             assert_eq!(
-                operation().moved(state.clone(), "", 2).is_ended(),
+                operation().with_state(state.clone(), "", 2).is_finished(),
                 is_ended,
                 "{state:?}"
             );
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn a_move_changes_state_step_and_time_only() {
-        let moved = operation().moved(OperationState::Running, "asks the agent", 5);
+        let moved = operation().with_state(OperationState::Running, "asks the agent", 5);
         let back = Operation {
             state: OperationState::Pending,
             step: String::new(),
@@ -387,7 +387,7 @@ mod tests {
     fn the_last_steps_are_kept_with_their_times_and_a_repeated_one_only_once() {
         let mut moved = operation();
         for at_ms in 1..=20 {
-            moved = moved.moved(OperationState::Running, format!("step {}", at_ms / 2), at_ms);
+            moved = moved.with_state(OperationState::Running, format!("step {}", at_ms / 2), at_ms);
         }
         let kept: Vec<(u64, &str)> = moved
             .steps
@@ -396,7 +396,7 @@ mod tests {
             .collect();
         assert_eq!(
             (kept.len(), kept[0], kept[7]),
-            (MOST_STEPS, (6, "step 3"), (20, "step 10"))
+            (MAX_STEPS, (6, "step 3"), (20, "step 10"))
         );
     }
 }

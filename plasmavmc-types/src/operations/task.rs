@@ -40,18 +40,18 @@ pub enum Task {
     Disks {
         vm: VmId,
         name: VmName,
-        work: DiskWork,
+        work: DiskTask,
     },
     Repository {
         target: ShortName,
-        work: RepositoryWork,
+        work: RepositoryTask,
     },
     Workflow(Workflow),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum DiskWork {
+pub enum DiskTask {
     Snapshot {
         snapshot: ShortName,
         description: String,
@@ -95,7 +95,7 @@ pub enum DiskWork {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RepositoryWork {
+pub enum RepositoryTask {
     /// Frees the space that no backup uses any more.
     Prune,
     Check {
@@ -105,8 +105,8 @@ pub enum RepositoryWork {
     WeeklyCheck,
 }
 
-impl DiskWork {
-    const fn word(&self) -> &'static str {
+impl DiskTask {
+    const fn verb(&self) -> &'static str {
         match self {
             Self::Snapshot { .. } => "snapshot",
             Self::Revert { .. } => "revert",
@@ -133,16 +133,16 @@ impl DiskWork {
 
 impl Task {
     /// The word for what is done.
-    pub const fn word(&self) -> &'static str {
+    pub const fn verb(&self) -> &'static str {
         match self {
-            Self::Lifecycle { kind, .. } => kind.word(),
-            Self::Workflow(workflow) => workflow.kind.word(),
+            Self::Lifecycle { kind, .. } => kind.as_str(),
+            Self::Workflow(workflow) => workflow.kind.as_str(),
             Self::PullImage { .. } => "pull",
             Self::CreateImage { .. } => "create",
             Self::ApplyEnvironment { .. } => "apply",
-            Self::Disks { work, .. } => work.word(),
+            Self::Disks { work, .. } => work.verb(),
             Self::Repository {
-                work: RepositoryWork::Prune,
+                work: RepositoryTask::Prune,
                 ..
             } => "prune",
             Self::Repository { .. } => "check",

@@ -29,9 +29,9 @@ pub enum WorkflowKind {
 }
 
 impl WorkflowKind {
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Lifecycle(kind) => kind.word(),
+            Self::Lifecycle(kind) => kind.as_str(),
             Self::Clone => "clone",
             Self::Balance => "balance",
             Self::Patch => "patch",
@@ -96,7 +96,7 @@ pub enum WorkAction {
     /// Waits until the guest passes a check.
     Probe {
         vm: VmId,
-        probe: Probe,
+        probe: ReadinessProbe,
         timeout_s: u32,
     },
     Patch(GuestPatch),
@@ -104,9 +104,9 @@ pub enum WorkAction {
 }
 
 impl WorkAction {
-    pub const fn word(&self) -> &'static str {
+    pub const fn verb(&self) -> &'static str {
         match self {
-            Self::Lifecycle { kind, .. } => kind.word(),
+            Self::Lifecycle { kind, .. } => kind.as_str(),
             Self::Migrate { .. } => "migrate",
             Self::PullImage { .. } => "pull",
             Self::CopyDisk { .. } => "copy",
@@ -134,7 +134,7 @@ impl WorkAction {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Probe {
+pub enum ReadinessProbe {
     Agent,
     Address,
     CloudInit,

@@ -5,11 +5,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::UserName;
-use crate::invalid::Checks;
+use crate::invalid::Validator;
 use crate::text::checked_text;
 
 const MAX_USER_DATA_BYTES: usize = 32 << 10;
-const KEY_KINDS: [&str; 5] = [
+const SSH_KEY_TYPES: [&str; 5] = [
     "ssh-ed25519",
     "ssh-rsa",
     "ecdsa-sha2-",
@@ -17,13 +17,13 @@ const KEY_KINDS: [&str; 5] = [
     "sk-ecdsa-sha2-",
 ];
 
-fn refuse_ssh_key(text: &str) -> Option<String> {
+fn check_ssh_key(text: &str) -> Option<String> {
     let begin: String = text.chars().take(20).collect();
     if text.contains(char::is_control) {
         Some("has more than one line: a public key must be a single line".to_owned())
     } else if text.starts_with("-----BEGIN") {
         Some("is a private key: specify the public key (the .pub file) instead".to_owned())
-    } else if !KEY_KINDS.iter().any(|kind| text.starts_with(kind)) || !text.contains(' ') {
+    } else if !SSH_KEY_TYPES.iter().any(|kind| text.starts_with(kind)) || !text.contains(' ') {
         Some(format!(
             "begins with {begin:?}, but a public key begins with ssh-ed25519, ssh-rsa or ecdsa-sha2-"
         ))
@@ -34,7 +34,7 @@ fn refuse_ssh_key(text: &str) -> Option<String> {
     }
 }
 
-fn refuse_password_hash(text: &str) -> Option<String> {
+fn check_password_hash(text: &str) -> Option<String> {
     let is_hash = text.starts_with('$') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
     let problem = "is not a password hash: expected the output of `openssl passwd -6` or `mkpasswd`, which \
          begins with a dollar sign";
@@ -45,7 +45,7 @@ checked_text!(
     /// A public SSH key, as one line of `authorized_keys`.
     SshKey,
     "SSH key",
-    refuse_ssh_key
+    check_ssh_key
 );
 
 /// The hash of a password, as in `/etc/shadow`. It is never printed.
@@ -54,11 +54,11 @@ checked_text!(
 pub struct PasswordHash(String);
 
 impl PasswordHash {
-    pub fn new(text: impl Into<String>) -> Result<Self, crate::Invalid> {
+    pub fn new(text: impl Into<String>) -> Result<Self, crate::ValidationError> {
         let text = text.into();
-        match refuse_password_hash(&text) {
+        match check_password_hash(&text) {
             None => Ok(Self(text)),
-            Some(problem) => Err(crate::Invalid::whole("password hash", problem)),
+            Some(problem) => Err(crate::ValidationError::new("password hash", problem)),
         }
     }
 
@@ -75,9 +75,9 @@ impl fmt::Debug for PasswordHash {
 }
 
 impl TryFrom<String> for PasswordHash {
-    type Error = crate::Invalid;
+    type Error = crate::ValidationError;
 
-    fn try_from(text: String) -> Result<Self, crate::Invalid> {
+    fn try_from(text: String) -> Result<Self, crate::ValidationError> {
         Self::new(text)
     }
 }
@@ -117,7 +117,7 @@ impl CloudInit {
         }
     }
 
-    pub(super) fn check(&self, checks: &mut Checks) {
+    pub(super) fn check(&self, checks: &mut Validator) {
         checks.require_at_most("cloud_init.ssh_keys", self.ssh_keys.len(), Self::MAX_KEYS);
         let bytes = self.user_data.len();
         checks.require(bytes <= MAX_USER_DATA_BYTES, "cloud_init.user_data", || {

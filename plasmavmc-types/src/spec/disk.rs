@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::DiskSerial;
 use crate::images::ImageDigest;
-use crate::invalid::Checks;
+use crate::invalid::Validator;
 use crate::{ImageName, PoolName, ShortName, VmId};
 
 const MAX_DISK_MB: u64 = 256 * 1024 * 1024;
 /// The kernel cannot count more for a network card. No disk needs more.
 const MAX_BANDWIDTH_MB: u64 = 16 * 1024;
 /// Every layer makes the guest's reads slower.
-const MAX_BACKING: usize = 8;
+const MAX_BACKING_DEPTH: usize = 8;
 /// What Linux allows.
 const MAX_PATH_BYTES: usize = 4095;
 const UEFI_VARS: &str = "uefi-vars";
@@ -182,13 +182,13 @@ impl Disk {
         }
     }
 
-    pub fn is_limited(&self) -> bool {
+    pub fn is_throttled(&self) -> bool {
         self.iops.is_some() || self.bandwidth_mb.is_some()
     }
 
     /// This disk with the limits of another one.
     #[must_use]
-    pub fn limited_as(self, other: &Self) -> Self {
+    pub fn with_limits_of(self, other: &Self) -> Self {
         Self {
             iops: other.iops,
             bandwidth_mb: other.bandwidth_mb,
@@ -208,7 +208,7 @@ impl Disk {
         }
     }
 
-    pub(super) fn check(&self, field: &str, checks: &mut Checks) {
+    pub(super) fn check(&self, field: &str, checks: &mut Validator) {
         let has_size = (1..=MAX_DISK_MB).contains(&self.size_mb);
         checks.require(has_size, format!("{field}.size_mb"), || {
             format!("is {} MB, expected 1 to {MAX_DISK_MB} MB", self.size_mb)
@@ -242,8 +242,8 @@ impl Disk {
             || matches!(base, Some(DiskLocation::Volume { volume, .. }) if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX))
     }
 
-    fn check_backing(&self, field: &str, checks: &mut Checks) {
-        checks.require_at_most(field, self.backing.len(), MAX_BACKING);
+    fn check_backing(&self, field: &str, checks: &mut Validator) {
+        checks.require_at_most(field, self.backing.len(), MAX_BACKING_DEPTH);
         // Only a qcow2 image can have a backing image; a raw image can only be the last one.
         let formats = std::iter::once(self.format).chain(self.backing.iter().map(|image| image.format));
         for (index, (above, image)) in formats.zip(&self.backing).enumerate() {
@@ -270,7 +270,7 @@ impl Cdrom {
         }
     }
 
-    pub(super) fn check(&self, field: &str, checks: &mut Checks) {
+    pub(super) fn check(&self, field: &str, checks: &mut Validator) {
         if let Some(image) = &self.image {
             image.check(&format!("{field}.image"), checks);
         }
@@ -282,9 +282,9 @@ impl DiskLocation {
         matches!(self, Self::Volume { .. })
     }
 
-    fn check(&self, field: &str, checks: &mut Checks) {
+    fn check(&self, field: &str, checks: &mut Validator) {
         if let DiskLocation::File { path } = self {
-            let problem = refuse_path(path);
+            let problem = check_path(path);
             checks.require(problem.is_none(), format!("{field}.path"), || {
                 problem.unwrap_or_default()
             });
@@ -293,7 +293,7 @@ impl DiskLocation {
 }
 
 /// The bandwidth of a disk or a network card.
-pub(super) fn check_bandwidth(device: &str, bandwidth_mb: Option<NonZeroU64>, checks: &mut Checks) {
+pub(super) fn check_bandwidth(device: &str, bandwidth_mb: Option<NonZeroU64>, checks: &mut Validator) {
     if let Some(bandwidth_mb) = bandwidth_mb {
         let field = format!("{device}.bandwidth_mb");
         checks.require_range(field, bandwidth_mb.get(), 1..=MAX_BANDWIDTH_MB);
@@ -301,7 +301,7 @@ pub(super) fn check_bandwidth(device: &str, bandwidth_mb: Option<NonZeroU64>, ch
 }
 
 /// A path must mean the same file for every process in every working directory, and must be valid text.
-pub(super) fn refuse_path(path: &Path) -> Option<String> {
+pub(super) fn check_path(path: &Path) -> Option<String> {
     let Some(text) = path.to_str() else {
         return Some("is not UTF-8".to_owned());
     };
@@ -343,7 +343,7 @@ impl Volume {
     }
 
     /// The volume in a file of a pool, and the VM that it was created for. `None`: the file is an image, or no disk.
-    pub fn of_file(pool: &PoolName, name: &str) -> Option<(Self, VmId)> {
+    pub fn from_file_name(pool: &PoolName, name: &str) -> Option<(Self, VmId)> {
         let (volume, vm) = name.split_once('.')?;
         let volume = Self {
             pool: pool.clone(),
@@ -379,11 +379,11 @@ mod tests {
         let pool = PoolName::new("default").unwrap();
         let id = "6f1c2d3e-0000-4000-8000-00000000002a";
         let name = format!("web-root.{id}");
-        let (volume, vm) = Volume::of_file(&pool, &name).unwrap();
+        let (volume, vm) = Volume::from_file_name(&pool, &name).unwrap();
         assert_eq!((volume.volume.as_str(), vm.to_string().as_str()), ("web-root", id));
         assert_eq!((&volume.pool, volume.file_name(vm)), (&pool, name));
         assert!(!volume.is_uefi_vars());
-        let (vars, of) = Volume::of_file(&pool, &Volume::uefi_vars_file(vm)).unwrap();
+        let (vars, of) = Volume::from_file_name(&pool, &Volume::uefi_vars_file(vm)).unwrap();
         assert!(vars.is_uefi_vars() && of == vm);
         for other in [
             "debian",
@@ -395,20 +395,20 @@ mod tests {
             &format!("web-root.{}", id.to_uppercase()),
             &format!("../web-root.{id}"),
         ] {
-            assert_eq!(Volume::of_file(&pool, other), None, "{other}");
+            assert_eq!(Volume::from_file_name(&pool, other), None, "{other}");
         }
     }
 
     #[test]
     fn paths_must_be_absolute_plain_and_short() {
-        assert_eq!(refuse_path(Path::new("/srv/vms/a,b.qcow2")), None);
+        assert_eq!(check_path(Path::new("/srv/vms/a,b.qcow2")), None);
         for bad in [
             "disk.img",
             "/srv/../etc/shadow",
             "/srv/a\nb",
             &format!("/{}", "x".repeat(4095)),
         ] {
-            assert!(refuse_path(Path::new(bad)).is_some(), "{bad}");
+            assert!(check_path(Path::new(bad)).is_some(), "{bad}");
         }
     }
 }

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::disk::refuse_path;
+use super::disk::check_path;
 use super::{CpuModel, MachineFamily, VmSpecFields};
-use crate::invalid::Checks;
+use crate::invalid::Validator;
 
 /// The limit of the Linux kernel, which silently cuts off anything longer.
 const MAX_CMDLINE_BYTES: usize = 2047;
@@ -36,7 +36,7 @@ impl Default for Cpu {
 }
 
 impl Cpu {
-    pub(crate) fn check(&self, vcpus: u32, checks: &mut Checks) {
+    pub(crate) fn check(&self, vcpus: u32, checks: &mut Validator) {
         let divides = self.sockets > 0 && vcpus.is_multiple_of(self.sockets);
         checks.require(divides, "cpu.sockets", || {
             format!("is {}, which does not divide the {vcpus} vCPUs evenly", self.sockets)
@@ -66,13 +66,13 @@ pub struct DirectBoot {
 }
 
 impl DirectBoot {
-    fn check(&self, checks: &mut Checks) {
+    fn check(&self, checks: &mut Validator) {
         let files = [
             ("direct_boot.kernel", Some(&self.kernel)),
             ("direct_boot.initrd", self.initrd.as_ref()),
         ];
         for (field, path) in files {
-            let problem = path.and_then(|path| refuse_path(path));
+            let problem = path.and_then(|path| check_path(path));
             checks.require(problem.is_none(), field, || problem.unwrap_or_default());
         }
         let field = "direct_boot.cmdline";
@@ -107,7 +107,7 @@ pub enum GuestWatchdog {
     I6300esb,
 }
 
-pub(super) fn check(fields: &VmSpecFields, checks: &mut Checks) {
+pub(super) fn check(fields: &VmSpecFields, checks: &mut Validator) {
     fields.cpu.check(fields.vcpus, checks);
     let is_secure = fields.firmware == Firmware::Uefi { secure_boot: true };
     let family = fields.machine.family();

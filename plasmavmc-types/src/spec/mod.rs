@@ -1,33 +1,33 @@
 //! The specification of a VM: the part of its record that its owner decides.
 
 mod cloud_init;
-mod copies;
 mod disk;
 mod exposed;
+mod identifiers;
 mod machine;
 mod nic;
 mod policy;
 mod ports;
 mod ready;
-mod word;
+mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::invalid::Checks;
-use crate::{Invalid, LabelKey, LabelValue, PoolName, ShortName, VmId, VmName};
+use crate::invalid::Validator;
+use crate::{LabelKey, LabelValue, PoolName, ShortName, ValidationError, VmId, VmName};
 
 pub use cloud_init::{CloudInit, PasswordHash, SshKey};
 pub use disk::{BackingImage, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume};
 pub use exposed::ExposedPort;
+pub use identifiers::{BridgeName, CpuModel, DiskSerial, InterfaceName, MachineFamily, MachineType};
 pub use machine::{Cpu, DirectBoot, Display, Firmware, GuestWatchdog};
 pub use nic::{MacAddress, Nic, NicModel, NicNetwork};
-pub use policy::{Affinity, AgentPolicy, Dependency, DependencyReached, HaPolicy, RestartPolicy};
+pub use policy::{Affinity, AgentPolicy, Dependency, DependencyCondition, HaPolicy, RestartPolicy};
 pub use ports::AllowedPorts;
-pub use ready::ReadyWhen;
-pub use word::{BridgeName, CardName, CpuModel, DiskSerial, MachineFamily, MachineType};
+pub use ready::ReadyCondition;
 
 const MAX_VCPUS: u32 = 255;
 /// No firmware starts with less.
@@ -107,7 +107,8 @@ pub struct VmSpecFields {
     pub cloud_init: Option<CloudInit>,
     /// The VM cannot be deleted until this is unset.
     #[serde(default)]
-    pub protected: bool,
+    #[serde(rename = "protected")]
+    pub deletion_protection: bool,
     /// A TPM 2.0. Its state is beside the first disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tpm: bool,
@@ -119,10 +120,11 @@ pub struct VmSpecFields {
     pub allowed_ports: Option<AllowedPorts>,
     /// When VMs that depend on this one may start. `None`: once its guest agent has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ready_when: Option<ReadyWhen>,
+    pub ready_when: Option<ReadyCondition>,
     /// How many hosts have the disks that the VM writes to.
-    #[serde(default = "copies::one", skip_serializing_if = "copies::is_one")]
-    pub copies: u32,
+    #[serde(default = "replicas::one", skip_serializing_if = "replicas::is_one")]
+    #[serde(rename = "copies")]
+    pub replicas: u32,
     /// For people: what the VM is for.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub notes: String,
@@ -168,12 +170,12 @@ impl VmSpecFields {
             affinity: Affinity::default(),
             labels: BTreeMap::new(),
             cloud_init: None,
-            protected: false,
+            deletion_protection: false,
             tpm: false,
             exposed_ports: Vec::new(),
             allowed_ports: None,
             ready_when: None,
-            copies: copies::one(),
+            replicas: replicas::one(),
             notes: String::new(),
         }
     }
@@ -190,8 +192,8 @@ impl VmSpec {
     #[must_use]
     pub fn ordered_as(&self, other: &Self) -> Self {
         fn order<T, K: PartialEq>(list: &mut [T], other: &[T], key: impl Fn(&T) -> &K) {
-            let place = |entry: &T| other.iter().position(|known| key(known) == key(entry));
-            list.sort_by_key(|entry| place(entry).unwrap_or(usize::MAX));
+            let position = |entry: &T| other.iter().position(|known| key(known) == key(entry));
+            list.sort_by_key(|entry| position(entry).unwrap_or(usize::MAX));
         }
         let mut fields = self.0.clone();
         order(&mut fields.disks, &other.disks, |disk| &disk.name);
@@ -212,8 +214,8 @@ impl VmSpec {
         Self(fields)
     }
 
-    pub fn new(fields: VmSpecFields) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("VM spec");
+    pub fn new(fields: VmSpecFields) -> Result<Self, ValidationError> {
+        let mut checks = Validator::new("VM spec");
         checks.require_range("vcpus", fields.vcpus, 1..=MAX_VCPUS);
         checks.require_range("memory_mb", fields.memory_mb, MIN_MEMORY_MB..=MAX_MEMORY_MB);
         machine::check(&fields, &mut checks);
@@ -241,7 +243,7 @@ impl VmSpec {
         checks.require_range("start_delay_s", fields.start_delay_s, 0..=MAX_START_DELAY_S);
         exposed::check(&fields.exposed_ports, &mut checks);
         ready::check(&fields, &mut checks);
-        copies::check(&fields, &mut checks);
+        replicas::check(&fields, &mut checks);
         checks.finish(Self(fields))
     }
 
@@ -252,17 +254,17 @@ impl VmSpec {
 
     /// Whether another host is to have a replica of its disks.
     pub fn is_replicated(&self) -> bool {
-        self.copies > 1 && self.written_disks().next().is_some()
+        self.replicas > 1 && self.writable_disks().next().is_some()
     }
 
     /// Whether it has disks, and they could have a replica.
     pub fn can_be_replicated(&self) -> bool {
-        let replicated = self.edit(|fields| fields.copies = copies::MAX_COPIES);
+        let replicated = self.edit(|fields| fields.replicas = replicas::MAX_REPLICAS);
         replicated.is_ok_and(|spec| spec.is_replicated())
     }
 
     /// The disks that the guest can change.
-    pub fn written_disks(&self) -> impl Iterator<Item = &Disk> {
+    pub fn writable_disks(&self) -> impl Iterator<Item = &Disk> {
         self.0.disks.iter().filter(|disk| !disk.read_only)
     }
 
@@ -297,14 +299,14 @@ impl VmSpec {
     }
 
     /// The specification with a change, checked again.
-    pub fn edit(&self, change: impl FnOnce(&mut VmSpecFields)) -> Result<Self, Invalid> {
+    pub fn edit(&self, change: impl FnOnce(&mut VmSpecFields)) -> Result<Self, ValidationError> {
         let mut fields = self.0.clone();
         change(&mut fields);
         Self::new(fields)
     }
 }
 
-fn check_devices(fields: &VmSpecFields, checks: &mut Checks) {
+fn check_devices(fields: &VmSpecFields, checks: &mut Validator) {
     let VmSpecFields {
         disks, cdroms, nics, ..
     } = fields;
@@ -341,7 +343,7 @@ fn device_names(fields: &VmSpecFields) -> impl Iterator<Item = &ShortName> {
 }
 
 /// Writing to a backing image would corrupt every clone of it.
-fn check_backing_is_not_written(disks: &[Disk], checks: &mut Checks) {
+fn check_backing_is_not_written(disks: &[Disk], checks: &mut Validator) {
     for (index, disk) in disks.iter().enumerate() {
         for (layer, image) in disk.backing.iter().enumerate() {
             let is_own = |other: &usize| *other == index;
@@ -358,7 +360,7 @@ fn check_backing_is_not_written(disks: &[Disk], checks: &mut Checks) {
     }
 }
 
-fn check_boot_order(fields: &VmSpecFields, checks: &mut Checks) {
+fn check_boot_order(fields: &VmSpecFields, checks: &mut Validator) {
     let field = |index| format!("boot_order[{index}]");
     for (index, name) in fields.boot_order.iter().enumerate() {
         let is_device = device_names(fields).any(|device| device == name);
@@ -378,9 +380,9 @@ impl Deref for VmSpec {
 }
 
 impl TryFrom<VmSpecFields> for VmSpec {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(fields: VmSpecFields) -> Result<Self, Invalid> {
+    fn try_from(fields: VmSpecFields) -> Result<Self, ValidationError> {
         Self::new(fields)
     }
 }

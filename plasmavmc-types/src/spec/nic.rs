@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::BridgeName;
 use super::disk::check_bandwidth;
-use crate::invalid::Checks;
-use crate::{Invalid, NetworkAddress, ShortName};
+use crate::invalid::Validator;
+use crate::{NetworkAddress, ShortName, ValidationError};
 
 /// More queues would only use up file descriptors.
 const MAX_QUEUES: u16 = 16;
@@ -65,7 +65,7 @@ impl fmt::Display for NicNetwork {
 
 impl Nic {
     /// The address that the cluster reserves for this card.
-    pub fn reserved(&self) -> Option<NetworkAddress> {
+    pub fn reserved_address(&self) -> Option<NetworkAddress> {
         match (&self.network, self.address) {
             (NicNetwork::Named(network), Some(address)) => Some(NetworkAddress {
                 network: network.clone(),
@@ -88,7 +88,7 @@ impl Nic {
         }
     }
 
-    pub(super) fn check(&self, field: &str, checks: &mut Checks) {
+    pub(super) fn check(&self, field: &str, checks: &mut Validator) {
         let queues = format!("{field}.queues");
         checks.require_range(&queues, self.queues, 1..=MAX_QUEUES);
         let is_named = matches!(self.network, NicNetwork::Named(_));
@@ -124,12 +124,12 @@ pub enum NicModel {
 pub struct MacAddress([u8; 6]);
 
 impl MacAddress {
-    pub fn new(bytes: [u8; 6]) -> Result<Self, Invalid> {
+    pub fn new(bytes: [u8; 6]) -> Result<Self, ValidationError> {
         let address = Self(bytes);
         if bytes == [0; 6] {
-            Err(Invalid::whole("MAC address", "is all zero"))
+            Err(ValidationError::new("MAC address", "is all zero"))
         } else if bytes[0] & 1 == 1 {
-            Err(Invalid::whole(
+            Err(ValidationError::new(
                 "MAC address",
                 format!("{address} is a multicast address"),
             ))
@@ -153,10 +153,11 @@ impl MacAddress {
 }
 
 impl FromStr for MacAddress {
-    type Err = Invalid;
+    type Err = ValidationError;
 
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let malformed = || Invalid::whole("MAC address", format!("{text:?} is not of the form 52:54:00:12:34:56"));
+    fn from_str(text: &str) -> Result<Self, ValidationError> {
+        let malformed =
+            || ValidationError::new("MAC address", format!("{text:?} is not of the form 52:54:00:12:34:56"));
         let mut bytes = [0; 6];
         let mut parts = text.split(':');
         for byte in &mut bytes {
@@ -175,9 +176,9 @@ impl FromStr for MacAddress {
 }
 
 impl TryFrom<String> for MacAddress {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(text: String) -> Result<Self, Invalid> {
+    fn try_from(text: String) -> Result<Self, ValidationError> {
         text.parse()
     }
 }

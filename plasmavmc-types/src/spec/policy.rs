@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::invalid::Checks;
+use crate::invalid::Validator;
 use crate::{HostName, VmId};
 
 /// Whether graceful actions depend on the guest agent.
@@ -44,7 +44,7 @@ pub struct Affinity {
 const MAX_AFFINITIES: usize = 64;
 
 impl Affinity {
-    pub(crate) fn check(&self, checks: &mut Checks) {
+    pub(crate) fn check(&self, checks: &mut Validator) {
         let hosts = [
             ("affinity.hosts", &self.hosts),
             ("affinity.prefer_hosts", &self.prefer_hosts),
@@ -127,7 +127,7 @@ impl RestartPolicy {
     pub const DEFAULT_TRIES: u32 = 3;
     pub const DEFAULT_WINDOW_S: u32 = 600;
 
-    pub(crate) fn check(self, checks: &mut Checks) {
+    pub(crate) fn check(self, checks: &mut Validator) {
         if let RestartPolicy::OnCrash { tries, window_s } = self {
             checks.require_range("restart.on_crash.tries", tries, 1..=100);
             checks.require_range("restart.on_crash.window_s", window_s, 10..=86_400);
@@ -140,13 +140,13 @@ impl RestartPolicy {
 pub struct Dependency {
     pub vm: VmId,
     #[serde(default)]
-    pub until: DependencyReached,
+    pub until: DependencyCondition,
 }
 
 /// When a dependency counts as met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum DependencyReached {
+pub enum DependencyCondition {
     /// The VM is running.
     Running,
     /// What its `ready_when` names has happened since this boot. Without that, its guest agent has answered; without an

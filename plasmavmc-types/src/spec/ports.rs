@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Invalid;
+use crate::ValidationError;
 
 const MAX_RANGES: usize = 64;
 
@@ -15,13 +15,13 @@ const MAX_RANGES: usize = 64;
 pub struct AllowedPorts(Vec<(u16, u16)>);
 
 impl AllowedPorts {
-    pub fn new(text: &str) -> Result<Self, Invalid> {
+    pub fn new(text: &str) -> Result<Self, ValidationError> {
         let ranges = text.split(',').map(range).collect::<Result<Vec<_>, _>>()?;
         if ranges.len() > MAX_RANGES {
             let problem = format!("has {} entries, at most {MAX_RANGES} are allowed", ranges.len());
-            return Err(Invalid::whole("list of ports", problem));
+            return Err(ValidationError::new("list of ports", problem));
         }
-        Ok(Self::in_order(ranges))
+        Ok(Self::from_ranges(ranges))
     }
 
     pub fn contains(&self, port: u16) -> bool {
@@ -30,31 +30,31 @@ impl AllowedPorts {
 
     /// The same ports, and others.
     #[must_use]
-    pub fn with(&self, others: impl IntoIterator<Item = NonZeroU16>) -> Self {
+    pub fn union(&self, others: impl IntoIterator<Item = NonZeroU16>) -> Self {
         let others = others.into_iter().map(|port| (port.get(), port.get()));
-        Self::in_order(self.0.iter().copied().chain(others).collect())
+        Self::from_ranges(self.0.iter().copied().chain(others).collect())
     }
 
-    fn in_order(mut ranges: Vec<(u16, u16)>) -> Self {
+    fn from_ranges(mut ranges: Vec<(u16, u16)>) -> Self {
         ranges.sort_unstable();
-        let mut apart: Vec<(u16, u16)> = Vec::with_capacity(ranges.len());
+        let mut merged: Vec<(u16, u16)> = Vec::with_capacity(ranges.len());
         for (first, last) in ranges {
-            match apart.last_mut() {
+            match merged.last_mut() {
                 Some((_, end)) if first <= *end => *end = last.max(*end),
-                _ => apart.push((first, last)),
+                _ => merged.push((first, last)),
             }
         }
-        Self(apart)
+        Self(merged)
     }
 }
 
-fn range(text: &str) -> Result<(u16, u16), Invalid> {
+fn range(text: &str) -> Result<(u16, u16), ValidationError> {
     let number = |text: &str| text.trim().parse::<NonZeroU16>().ok().map(NonZeroU16::get);
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = number(first).zip(number(last)).filter(|(first, last)| first <= last);
     range.ok_or_else(|| {
         let problem = format!("{text:?} is not a port from 1 to 65535 or a port range; example: 22,80,8000-8100");
-        Invalid::whole("list of ports", problem)
+        ValidationError::new("list of ports", problem)
     })
 }
 
@@ -72,9 +72,9 @@ impl fmt::Display for AllowedPorts {
 }
 
 impl TryFrom<String> for AllowedPorts {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(text: String) -> Result<Self, Invalid> {
+    fn try_from(text: String) -> Result<Self, ValidationError> {
         Self::new(&text)
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn others_can_be_added() {
         let ports = AllowedPorts::new("22,8000-8100").unwrap();
-        let more = ports.with([80, 8001].map(|port| NonZeroU16::new(port).unwrap()));
+        let more = ports.union([80, 8001].map(|port| NonZeroU16::new(port).unwrap()));
         assert_eq!(more.to_string(), "22,80,8000-8100");
         assert!(more.contains(80) && more.contains(8100) && !ports.contains(80));
     }

@@ -121,7 +121,7 @@ fn names_and_addresses_are_unique_in_a_vm() {
     };
     check(|f| f.disks = vec![disk("root"), same_place], &["disks[1].location"]);
     let vm = VmId::from_uuid(Uuid::from_u128(1));
-    let until = DependencyReached::Ready;
+    let until = DependencyCondition::Ready;
     check(
         |f| f.depends_on = vec![Dependency { vm, until }; 2],
         &["depends_on[1].vm"],
@@ -130,7 +130,7 @@ fn names_and_addresses_are_unique_in_a_vm() {
 
 #[test]
 fn a_script_that_tells_when_a_vm_is_ready_needs_an_agent() {
-    let script = |text: &str| Some(ReadyWhen::Script(text.to_owned()));
+    let script = |text: &str| Some(ReadyCondition::Script(text.to_owned()));
     check(|f| f.ready_when = script(""), &["ready_when.script bytes"]);
     check(
         |f| (f.ready_when, f.agent) = (script("true"), AgentPolicy::None),

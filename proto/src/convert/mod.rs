@@ -11,19 +11,19 @@ pub mod spec;
 
 use std::fmt::Display;
 
-use plasmavmc_types::Checks;
+use plasmavmc_types::Validator;
 
 /// Converts an enum's number. If it returns `None`, it has recorded a problem.
-pub(crate) fn read_enum<E: TryFrom<i32>>(checks: &mut Checks, field: &str, number: i32) -> Option<E> {
+pub(crate) fn read_enum<E: TryFrom<i32>>(checks: &mut Validator, field: &str, number: i32) -> Option<E> {
     let known = E::try_from(number).ok();
     if known.is_none() {
-        refuse_number(checks, field, number);
+        reject_unknown_number(checks, field, number);
     }
     known
 }
 
-pub(crate) fn refuse_number(checks: &mut Checks, field: &str, number: impl Display) {
-    checks.refuse(field, format!("is {number}, which is not supported by this version"));
+pub(crate) fn reject_unknown_number(checks: &mut Validator, field: &str, number: impl Display) {
+    checks.reject(field, format!("is {number}, which is not supported by this version"));
 }
 
 #[cfg(test)]

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{BridgeName, Checks, HostName, Invalid, Lan, Network, NetworkKind, Private, ShortName, VlanId};
+use plasmavmc_types::{
+    BridgeName, HostName, Lan, Network, NetworkKind, PrivateNetwork, ShortName, ValidationError, Validator, VlanId,
+};
 
 use crate::api;
 
 /// Where the card of a host usually is, if it is in a bridge.
-const USUAL_BRIDGE: &str = "br0";
+const DEFAULT_BRIDGE: &str = "br0";
 
 impl From<&Network> for api::Network {
     fn from(network: &Network) -> Self {
@@ -38,16 +40,16 @@ impl From<&Network> for api::Network {
 /// Reads a network. `free` completes a private one: it returns a number, and the subnet if none is wanted.
 pub fn network_from_api(
     network: api::Network,
-    free: impl FnOnce() -> Result<Private, Invalid>,
-) -> Result<Network, Invalid> {
-    let mut checks = Checks::of("network");
+    free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
+) -> Result<Network, ValidationError> {
+    let mut checks = Validator::new("network");
     let name = checks.take("name", ShortName::new(network.name));
     let kind = match network.bridge.is_empty() && network.bridges.is_empty() && network.vlan == 0 {
         true => {
             checks.require(!network.direct, "direct", || {
                 "is set, but does not apply to a private network".to_owned()
             });
-            private(&mut checks, &network.subnet, network.isolated, free)
+            read_private(&mut checks, &network.subnet, network.isolated, free)
         }
         false => {
             checks.require(network.subnet.is_empty(), "subnet", || {
@@ -56,40 +58,40 @@ pub fn network_from_api(
             checks.require(!network.isolated, "isolated", || {
                 "is set, but only a private network can be isolated".to_owned()
             });
-            let vlan = vlan(&mut checks, network.vlan, network.direct);
+            let vlan = read_vlan(&mut checks, network.vlan, network.direct);
             let bridge = match network.bridge.is_empty() && network.vlan != 0 {
-                true => USUAL_BRIDGE.to_owned(),
+                true => DEFAULT_BRIDGE.to_owned(),
                 false => network.bridge,
             };
-            let lan = lan(&mut checks, bridge, network.bridges, network.direct);
+            let lan = read_lan(&mut checks, bridge, network.bridges, network.direct);
             lan.map(|lan| NetworkKind::Lan(Lan { vlan, ..lan }))
         }
     };
     let read = name.zip(kind).map(|(name, kind)| Network { name, kind });
     checks
         .finish(read)?
-        .ok_or_else(|| Invalid::whole("network", "is incomplete"))
+        .ok_or_else(|| ValidationError::new("network", "is incomplete"))
 }
 
-fn private(
-    checks: &mut Checks,
+fn read_private(
+    checks: &mut Validator,
     subnet: &str,
     isolated: bool,
-    free: impl FnOnce() -> Result<Private, Invalid>,
+    free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
 ) -> Option<NetworkKind> {
     let free = checks.take("", free())?;
     let subnet = match subnet {
         "" => free.subnet,
         text => {
-            let malformed = |_| Invalid::whole("subnet", format!("{text:?} is not of the form 10.90.7.0/24"));
+            let malformed = |_| ValidationError::new("subnet", format!("{text:?} is not of the form 10.90.7.0/24"));
             checks.take("subnet", text.parse().map_err(malformed))?
         }
     };
-    let private = checks.take("", Private::new(free.number, subnet, !isolated))?;
+    let private = checks.take("", PrivateNetwork::new(free.number, subnet, !isolated))?;
     Some(NetworkKind::Private(private))
 }
 
-fn vlan(checks: &mut Checks, number: u32, direct: bool) -> Option<VlanId> {
+fn read_vlan(checks: &mut Validator, number: u32, direct: bool) -> Option<VlanId> {
     if number == 0 {
         return None;
     }
@@ -99,7 +101,7 @@ fn vlan(checks: &mut Checks, number: u32, direct: bool) -> Option<VlanId> {
     checks.take("vlan", VlanId::new(number))
 }
 
-fn lan(checks: &mut Checks, bridge: String, bridges: BTreeMap<String, String>, direct: bool) -> Option<Lan> {
+fn read_lan(checks: &mut Validator, bridge: String, bridges: BTreeMap<String, String>, direct: bool) -> Option<Lan> {
     let bridge = checks.take("bridge", BridgeName::new(bridge));
     let bridges = bridges.into_iter().filter_map(|(host, bridge)| {
         let field = format!("bridges.{host}");
@@ -119,8 +121,10 @@ fn lan(checks: &mut Checks, bridge: String, bridges: BTreeMap<String, String>, d
 mod tests {
     use super::*;
 
-    fn read(network: api::Network) -> Result<Network, Invalid> {
-        network_from_api(network, || Private::new(3, "10.90.3.0/24".parse().unwrap(), true))
+    fn read(network: api::Network) -> Result<Network, ValidationError> {
+        network_from_api(network, || {
+            PrivateNetwork::new(3, "10.90.3.0/24".parse().unwrap(), true)
+        })
     }
 
     #[test]

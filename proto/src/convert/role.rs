@@ -1,16 +1,19 @@
 //! Roles of users.
 
-use plasmavmc_types::{Invalid, Role};
+use plasmavmc_types::{Role, ValidationError};
 
 use crate::api;
 
-pub fn role_from_api(number: i32) -> Result<Role, Invalid> {
+pub fn role_from_api(number: i32) -> Result<Role, ValidationError> {
     match api::Role::try_from(number) {
         Ok(api::Role::Viewer) => Ok(Role::Viewer),
         Ok(api::Role::Operator) => Ok(Role::Operator),
         Ok(api::Role::Admin) => Ok(Role::Admin),
-        Ok(api::Role::Unspecified) => Err(Invalid::whole("role", "is missing: choose viewer, operator or admin")),
-        Err(_) => Err(Invalid::whole(
+        Ok(api::Role::Unspecified) => Err(ValidationError::new(
+            "role",
+            "is missing: choose viewer, operator or admin",
+        )),
+        Err(_) => Err(ValidationError::new(
             "role",
             format!("is {number}, which is not supported by this version"),
         )),

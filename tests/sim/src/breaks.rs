@@ -111,7 +111,7 @@ breaks! {
 
 impl Break {
     /// The rules that would hide the effect of this break. They are disabled together with it.
-    pub const fn with(self) -> &'static [Break] {
+    pub const fn companions(self) -> &'static [Break] {
         match self {
             Break::DeadlineFromAnswer => &[Break::NoAnswerTimeout],
             Break::FenceWithoutQuorum => &[Break::NoGapRule],
@@ -131,11 +131,11 @@ impl Break {
         self == Break::GuardHeldUp
     }
 
-    pub fn is_of_replicas(self) -> bool {
+    pub fn affects_replicas(self) -> bool {
         self >= Break::NoProbes
     }
 
-    pub const fn is_of_migrations(self) -> bool {
+    pub const fn affects_migrations(self) -> bool {
         matches!(
             self,
             Break::SourceGoesOnEarly
@@ -166,11 +166,11 @@ impl Break {
 
 /// The rules that are disabled in one simulation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Breaks(BTreeSet<Break>);
+pub struct BreakSet(BTreeSet<Break>);
 
-impl Breaks {
-    pub fn of(one: Break) -> Self {
-        Self(one.with().iter().copied().chain([one]).collect())
+impl BreakSet {
+    pub fn with_companions(one: Break) -> Self {
+        Self(one.companions().iter().copied().chain([one]).collect())
     }
 
     pub fn has(&self, one: Break) -> bool {

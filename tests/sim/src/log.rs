@@ -2,7 +2,7 @@
 
 /// The level of a line. Scenarios compare only facts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum LogLevel {
     /// Decisions, and important changes of state.
     Fact,
     /// Every event.
@@ -10,34 +10,34 @@ pub enum Level {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
+pub struct LogLine {
     pub at_ms: u64,
-    pub level: Level,
+    pub level: LogLevel,
     pub text: String,
 }
 
 /// Lines in order of their creation.
 #[derive(Debug, Clone)]
-pub struct Log {
-    pub lines: Vec<Line>,
+pub struct SimLog {
+    pub lines: Vec<LogLine>,
     /// The level to record. `None` costs no time.
-    keeps: Option<Level>,
+    max_level: Option<LogLevel>,
 }
 
-impl Log {
-    pub fn new(keeps: Option<Level>) -> Self {
+impl SimLog {
+    pub fn new(max_level: Option<LogLevel>) -> Self {
         let lines = Vec::new();
-        Self { lines, keeps }
+        Self { lines, max_level }
     }
 
-    pub fn add(&mut self, at_ms: u64, level: Level, text: impl FnOnce() -> String) {
-        if self.keeps.is_some_and(|keeps| level <= keeps) {
+    pub fn add(&mut self, at_ms: u64, level: LogLevel, text: impl FnOnce() -> String) {
+        if self.max_level.is_some_and(|max_level| level <= max_level) {
             let text = text();
-            self.lines.push(Line { at_ms, level, text });
+            self.lines.push(LogLine { at_ms, level, text });
         }
     }
 
-    pub fn facts(&self) -> impl Iterator<Item = &Line> {
-        self.lines.iter().filter(|line| line.level == Level::Fact)
+    pub fn facts(&self) -> impl Iterator<Item = &LogLine> {
+        self.lines.iter().filter(|line| line.level == LogLevel::Fact)
     }
 }

@@ -64,7 +64,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let is_well = match Args::parse().command {
+    let passed = match Args::parse().command {
         Command::Run {
             seeds,
             from,
@@ -83,13 +83,13 @@ fn main() -> ExitCode {
                 None => None,
             };
             match seed {
-                Some(seed) => run::one(seed, broken, trace),
-                None => run::many(from, if quick { 200 } else { seeds }, broken),
+                Some(seed) => run::run_seed(seed, broken, trace),
+                None => run::run_seeds(from, if quick { 200 } else { seeds }, broken),
             }
         }
-        Command::Breaks { seeds } => run::all_breaks(seeds),
+        Command::Breaks { seeds } => run::check_all_breaks(seeds),
         Command::Plan { hosts } => scale::print(hosts),
-        Command::Scenario { paths, log, write } => scenario::play_all(&paths, log, write),
+        Command::Scenario { paths, log, write } => scenario::run_all(&paths, log, write),
     };
-    if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -32,7 +32,7 @@ impl Rng {
     }
 
     /// Both ends are included. Uses no random number if there is no choice.
-    pub fn within(&mut self, range: (u64, u64)) -> u64 {
+    pub fn in_range(&mut self, range: (u64, u64)) -> u64 {
         if range.0 >= range.1 {
             return range.0;
         }

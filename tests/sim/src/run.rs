@@ -11,79 +11,84 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::breaks::{Break, Breaks};
-use crate::log::Level;
+use crate::breaks::{Break, BreakSet};
+use crate::log::LogLevel;
 use crate::world::check::Violation;
-use crate::world::{Counts, World};
+use crate::world::{SimCounters, World};
 
-pub use random::{Profile, setup_of};
+pub use random::{FaultProfile, generate_setup};
 
-const REST_LOOK_MS: u64 = 500;
+const CONVERGENCE_POLL_INTERVAL_MS: u64 = 500;
 
 /// The result of one seed.
 #[derive(Debug, Clone)]
-pub struct Lived {
+pub struct SeedResult {
     pub seed: u64,
     pub violations: Vec<Violation>,
-    pub counts: Counts,
-    pub rested_after_ms: u64,
+    pub counts: SimCounters,
+    pub converged_after_ms: u64,
 }
 
 /// Simulates one seed to its end.
-pub fn live(seed: u64, broken: Option<Break>, keeps: Option<Level>) -> (Lived, World) {
-    simulate(seed, broken, broken.map(Breaks::of).unwrap_or_default(), keeps)
+pub fn simulate_seed(seed: u64, broken: Option<Break>, log_level: Option<LogLevel>) -> (SeedResult, World) {
+    simulate(
+        seed,
+        broken,
+        broken.map(BreakSet::with_companions).unwrap_or_default(),
+        log_level,
+    )
 }
 
 /// The faults are those that suit `broken`, but only the rules in `disabled` are disabled.
-fn simulate(seed: u64, broken: Option<Break>, disabled: Breaks, keeps: Option<Level>) -> (Lived, World) {
-    let (mut setup, events) = setup_of(seed, broken);
+fn simulate(seed: u64, broken: Option<Break>, disabled: BreakSet, log_level: Option<LogLevel>) -> (SeedResult, World) {
+    let (mut setup, events) = generate_setup(seed, broken);
     setup.breaks = disabled;
-    let (heal_at_ms, rest_within_ms) = (setup.heal_at_ms, setup.rest_within_ms);
-    let mut world = World::new(setup, keeps);
-    let all_are_well = random::all_are_well(broken, seed);
+    let (heal_at_ms, converge_timeout_ms) = (setup.heal_at_ms, setup.converge_timeout_ms);
+    let mut world = World::new(setup, log_level);
+    let hosts_stay_healthy = random::hosts_stay_healthy(broken, seed);
     for (at_ms, what) in events {
-        world.at(at_ms, crate::world::Event::Outside(what));
+        world.schedule_at(at_ms, crate::world::SimEvent::External(what));
     }
-    if Profile::of(seed, broken) == Profile::SingleFailure {
+    if FaultProfile::for_seed(seed, broken) == FaultProfile::SingleFailure {
         world.check_survival(heal_at_ms - 5000, heal_at_ms);
     }
     world.run_until(heal_at_ms);
-    let mut rested_after_ms = 0;
-    while world.check.violations.is_empty() {
-        let missing = world.unsettled();
+    let mut converged_after_ms = 0;
+    while world.checker.violations.is_empty() {
+        let missing = world.convergence_gaps();
         if missing.is_empty() {
-            world.check_lost();
+            world.check_final_state();
             break;
         }
-        if rested_after_ms >= rest_within_ms {
-            world.violated("it comes to rest", missing.join("; "));
+        if converged_after_ms >= converge_timeout_ms {
+            world.report_violation("it comes to rest", missing.join("; "));
             break;
         }
-        rested_after_ms += REST_LOOK_MS;
-        world.run_until(heal_at_ms + rested_after_ms);
+        converged_after_ms += CONVERGENCE_POLL_INTERVAL_MS;
+        world.run_until(heal_at_ms + converged_after_ms);
     }
-    if all_are_well && world.counts.fences > 0 {
+    if hosts_stay_healthy && world.counts.fences > 0 {
         let fences = world.counts.fences;
-        world.violated("false fence", format!("{fences} hosts were fenced that were well"));
+        world.report_violation("false fence", format!("{fences} hosts were fenced that were well"));
     }
     world.counts.replicated_seeds = u64::from(world.counts.resyncs > 0);
-    let lived = Lived {
+    let result = SeedResult {
         seed,
-        violations: world.check.violations.clone(),
+        violations: world.checker.violations.clone(),
         counts: world.counts,
-        rested_after_ms,
+        converged_after_ms,
     };
-    (lived, world)
+    (result, world)
 }
 
 /// Simulates one seed, with a full log if requested.
-pub fn one(seed: u64, broken: Option<Break>, trace: bool) -> bool {
-    let keeps = trace.then_some(Level::Detail);
-    let (lived, world) = live(seed, broken, keeps);
+pub fn run_seed(seed: u64, broken: Option<Break>, trace: bool) -> bool {
+    let log_level = trace.then_some(LogLevel::Detail);
+    let (result, world) = simulate_seed(seed, broken, log_level);
     for line in &world.log.lines {
         println!("{:>9.3}  {}", line.at_ms as f64 / 1000.0, line.text);
     }
-    for violation in &lived.violations {
+    for violation in &result.violations {
         eprintln!(
             "seed {seed}: {:.3} s: {}: {}",
             violation.at_ms as f64 / 1000.0,
@@ -91,35 +96,35 @@ pub fn one(seed: u64, broken: Option<Break>, trace: bool) -> bool {
             violation.text
         );
     }
-    let mut summary = Summary::default();
-    summary.add(&lived);
+    let mut summary = RunSummary::default();
+    summary.add(&result);
     print_json(&summary);
-    lived.violations.is_empty() != broken.is_some()
+    result.violations.is_empty() != broken.is_some()
 }
 
 /// The results of all simulations of a run.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Summary {
+pub struct RunSummary {
     seeds: u64,
     violations: u64,
     seeds_per_s: f64,
     #[serde(flatten)]
-    pub counts: Counts,
+    pub counts: SimCounters,
     max_rest_ms: u64,
 }
 
-impl Summary {
-    fn add(&mut self, lived: &Lived) {
+impl RunSummary {
+    fn add(&mut self, result: &SeedResult) {
         self.seeds += 1;
-        self.violations += lived.violations.len() as u64;
-        self.counts += lived.counts;
-        self.max_rest_ms = self.max_rest_ms.max(lived.rested_after_ms);
+        self.violations += result.violations.len() as u64;
+        self.counts += result.counts;
+        self.max_rest_ms = self.max_rest_ms.max(result.converged_after_ms);
     }
 }
 
 /// Whether a break was detected, by which check and at which seed.
 #[derive(Debug, Clone, Serialize)]
-pub struct Caught {
+pub struct BreakDetection {
     pub caught: bool,
     seed: Option<u64>,
     seeds: u64,
@@ -130,24 +135,24 @@ pub struct Caught {
 }
 
 /// The state that all threads of a run share.
-struct Shared {
+struct WorkerState {
     next: AtomicU64,
     stop: AtomicBool,
-    sum: Mutex<(Summary, BTreeMap<u64, Vec<Violation>>)>,
+    sum: Mutex<(RunSummary, BTreeMap<u64, Vec<Violation>>)>,
 }
 
 /// Simulates seeds on all cores. With a break, stops at the first seed that detects it; otherwise runs all.
-pub fn play(from: u64, seeds: u64, broken: Option<Break>) -> (Summary, BTreeMap<u64, Vec<Violation>>) {
+pub fn simulate_seeds(from: u64, seeds: u64, broken: Option<Break>) -> (RunSummary, BTreeMap<u64, Vec<Violation>>) {
     let began = Instant::now();
-    let shared = Shared {
+    let shared = WorkerState {
         next: AtomicU64::new(from),
         stop: AtomicBool::new(false),
-        sum: Mutex::new((Summary::default(), BTreeMap::new())),
+        sum: Mutex::new((RunSummary::default(), BTreeMap::new())),
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..cores {
-            scope.spawn(|| work(&shared, from + seeds, broken, began));
+            scope.spawn(|| run_worker(&shared, from + seeds, broken, began));
         }
     });
     let (mut sum, failed) = shared.sum.into_inner().unwrap_or_default();
@@ -155,38 +160,38 @@ pub fn play(from: u64, seeds: u64, broken: Option<Break>) -> (Summary, BTreeMap<
     (sum, failed)
 }
 
-fn work(shared: &Shared, end: u64, broken: Option<Break>, began: Instant) {
+fn run_worker(shared: &WorkerState, end: u64, broken: Option<Break>, began: Instant) {
     loop {
         let seed = shared.next.fetch_add(1, Ordering::Relaxed);
         if seed >= end || shared.stop.load(Ordering::Relaxed) {
             return;
         }
-        let (mut lived, _) = live(seed, broken, None);
+        let (mut result, _) = simulate_seed(seed, broken, None);
         // A violation is due to the break only if the same faults cause none without it.
         if broken.is_some_and(|broken| !broken.is_fault())
-            && !lived.violations.is_empty()
-            && let Some(violation) = simulate(seed, broken, Breaks::default(), None).0.violations.first()
+            && !result.violations.is_empty()
+            && let Some(violation) = simulate(seed, broken, BreakSet::default(), None).0.violations.first()
         {
             eprintln!(
                 "seed {seed} fails without the break too: {}: {}",
                 violation.rule, violation.text
             );
-            lived.violations.clear();
+            result.violations.clear();
         }
         let Ok(mut sum) = shared.sum.lock() else { return };
-        sum.0.add(&lived);
-        if !lived.violations.is_empty() {
+        sum.0.add(&result);
+        if !result.violations.is_empty() {
             if broken.is_some() {
                 shared.stop.store(true, Ordering::Relaxed);
             } else {
-                for violation in &lived.violations {
+                for violation in &result.violations {
                     eprintln!(
                         "seed {seed}: {} ms: {}: {}",
                         violation.at_ms, violation.rule, violation.text
                     );
                 }
             }
-            sum.1.insert(seed, lived.violations);
+            sum.1.insert(seed, result.violations);
         }
         if broken.is_none() && sum.0.seeds.is_multiple_of(500) {
             let rate = sum.0.seeds as f64 / began.elapsed().as_secs_f64().max(1e-9);
@@ -198,36 +203,36 @@ fn work(shared: &Shared, end: u64, broken: Option<Break>, began: Instant) {
     }
 }
 
-pub fn many(from: u64, seeds: u64, broken: Option<Break>) -> bool {
+pub fn run_seeds(from: u64, seeds: u64, broken: Option<Break>) -> bool {
     let Some(broken) = broken else {
-        let (sum, _) = play(from, seeds, None);
+        let (sum, _) = simulate_seeds(from, seeds, None);
         print_json(&sum);
         return sum.violations == 0;
     };
-    let caught = catch(from, seeds, broken);
+    let caught = detect_break(from, seeds, broken);
     print_json(&caught);
     caught.caught
 }
 
-pub fn catch(from: u64, seeds: u64, broken: Break) -> Caught {
-    let (sum, failed) = play(from, seeds, Some(broken));
+pub fn detect_break(from: u64, seeds: u64, broken: Break) -> BreakDetection {
+    let (sum, failed) = simulate_seeds(from, seeds, Some(broken));
     let first = failed.iter().next();
-    Caught {
+    BreakDetection {
         caught: first.is_some(),
         seed: first.map(|(seed, _)| *seed),
         seeds: sum.seeds,
-        with: broken.with().iter().map(|it| it.word()).collect(),
+        with: broken.companions().iter().map(|it| it.word()).collect(),
         false_fences: sum.counts.false_fences,
         rule: first.and_then(|(_, violations)| Some(violations.first()?.rule)),
     }
 }
 
 /// Tests every rule in turn.
-pub fn all_breaks(seeds: u64) -> bool {
+pub fn check_all_breaks(seeds: u64) -> bool {
     let mut missed = Vec::new();
     let mut table = BTreeMap::new();
     for broken in Break::ALL.iter().copied().filter(|it| !it.is_helper()) {
-        let caught = catch(1, seeds, broken);
+        let caught = detect_break(1, seeds, broken);
         let seed = caught.seed.map_or("-".to_owned(), |seed| seed.to_string());
         let with = if caught.with.is_empty() {
             "alone".to_owned()
@@ -248,21 +253,21 @@ pub fn all_breaks(seeds: u64) -> bool {
         table.insert(broken.word(), caught);
     }
     #[derive(Serialize)]
-    struct All<'a> {
+    struct BreaksReport<'a> {
         breaks: usize,
         caught: usize,
         missed: Vec<&'a str>,
-        table: BTreeMap<&'a str, Caught>,
+        table: BTreeMap<&'a str, BreakDetection>,
     }
-    let is_well = missed.is_empty();
-    let all = All {
+    let passed = missed.is_empty();
+    let all = BreaksReport {
         breaks: table.len(),
         caught: table.len() - missed.len(),
         missed,
         table,
     };
     print_json(&all);
-    is_well
+    passed
 }
 
 fn print_json(value: &impl Serialize) {

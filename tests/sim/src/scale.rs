@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use plasmavmc_core::plan::plan;
-use plasmavmc_core::view::{ClusterView, Contact, Heard, Stored};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverContact, Stored};
 use plasmavmc_types::{
-    Address, AttemptId, BootId, Capacity, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostFacts, HostId,
-    HostName, HostRecord, Incarnation, InstanceNonce, Invalid, ObservedState, Placement, QemuProcess, Session,
-    SessionState, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    Address, AttemptId, BootId, Capacity, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo,
+    HostName, HostRecord, Incarnation, InstanceNonce, ObservedState, Placement, QemuProcess, Session, SessionState,
+    Usage, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -17,7 +17,7 @@ const NOW_MS: u64 = 1_000_000_000;
 
 /// The cost of planning at one cluster size.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Cost {
+pub struct PlanningCost {
     pub hosts: u32,
     pub vms: u32,
     pub failed: u32,
@@ -31,12 +31,12 @@ pub struct Cost {
 }
 
 /// Fails this many hosts of a cluster at once, and plans until every VM is placed again.
-pub fn cost(hosts: u32, vms: u32, failed: u32) -> Result<Cost, Invalid> {
-    let (mut view, heard) = cluster(hosts, vms, failed)?;
+pub fn measure_cost(hosts: u32, vms: u32, failed: u32) -> Result<PlanningCost, ValidationError> {
+    let (mut view, heartbeat_ages) = cluster(hosts, vms, failed)?;
     let mut took = Vec::new();
     loop {
         let began = Instant::now();
-        let actions = plan(&view, &heard, NOW_MS);
+        let actions = plan(&view, &heartbeat_ages, NOW_MS);
         took.push(began.elapsed().as_secs_f64() * 1000.0);
         if actions.is_empty() {
             break;
@@ -45,7 +45,7 @@ pub fn cost(hosts: u32, vms: u32, failed: u32) -> Result<Cost, Invalid> {
             let revision = view.revision + 1;
             action.change.apply_to(&mut view, revision);
             if let Some(vm) = action.vm {
-                run(&mut view, vm)?;
+                mark_running(&mut view, vm)?;
             }
         }
     }
@@ -57,7 +57,7 @@ pub fn cost(hosts: u32, vms: u32, failed: u32) -> Result<Cost, Invalid> {
     }
     let steps = u32::try_from(took.len()).unwrap_or(u32::MAX);
     took.sort_by(f64::total_cmp);
-    Ok(Cost {
+    Ok(PlanningCost {
         hosts,
         vms,
         failed,
@@ -70,7 +70,7 @@ pub fn cost(hosts: u32, vms: u32, failed: u32) -> Result<Cost, Invalid> {
 }
 
 /// The limit for the largest step on the leader, which must also process heartbeats.
-const LIMIT_MS: f64 = 50.0;
+const MAX_STEP_MS: f64 = 50.0;
 
 /// Prints a row for each size, doubling each time, and the last one as JSON. Returns whether the largest size is within
 /// the limit, which applies only to an optimised build: the build of the tests plans three times as long.
@@ -78,7 +78,7 @@ pub fn print(hosts: u32) -> bool {
     let mut last = None;
     for halvings in (0..4).rev() {
         let size = (hosts >> halvings).max(20);
-        match cost(size, size * 20, size / 20) {
+        match measure_cost(size, size * 20, size / 20) {
             Ok(cost) => {
                 eprintln!(
                     "{:>5} hosts, {:>6} VMs, {:>3} failed: {:>3} steps, median {:.1} ms, longest {:.1} ms, {} to {} VMs a host",
@@ -101,28 +101,28 @@ pub fn print(hosts: u32) -> bool {
     }
     let Some(cost) = last else { return false };
     println!("{}", serde_json::json!(cost));
-    cfg!(debug_assertions) || cost.longest_step_ms <= LIMIT_MS
+    cfg!(debug_assertions) || cost.longest_step_ms <= MAX_STEP_MS
 }
 
 fn id(kind: u128, number: u32) -> Uuid {
     Uuid::from_u128((kind << 96) | u128::from(number))
 }
 
-fn cluster(hosts: u32, vms: u32, failed: u32) -> Result<(ClusterView, Heard), Invalid> {
+fn cluster(hosts: u32, vms: u32, failed: u32) -> Result<(ClusterView, HeartbeatAges), ValidationError> {
     let mut view = ClusterView::default();
-    let mut heard = Heard {
+    let mut heartbeat_ages = HeartbeatAges {
         leading_for_ms: Some(60_000),
-        contact: Contact {
-            quorum_ago_ms: Some(100),
-            flowing_for_ms: 60_000,
+        contact: ObserverContact {
+            quorum_age_ms: Some(100),
+            gapless_for_ms: 60_000,
             listening_for_ms: 600_000,
-            ..Contact::default()
+            ..ObserverContact::default()
         },
-        ..Heard::default()
+        ..HeartbeatAges::default()
     };
     for number in 1..=hosts {
         add_host(&mut view, number, number <= failed)?;
-        heard.ago_ms.insert(HostId::from_uuid(id(2, number)), 500);
+        heartbeat_ages.age_ms.insert(HostId::from_uuid(id(2, number)), 500);
     }
     for number in 1..=vms {
         let vm = VmId::from_uuid(id(1, number));
@@ -135,12 +135,12 @@ fn cluster(hosts: u32, vms: u32, failed: u32) -> Result<(ClusterView, Heard), In
         stored.record = Some(Stored::new(record, view.revision));
         stored.placement = Some(Stored::new(Placement::first(host), view.revision));
         view.names.insert(name, Stored::new(vm, view.revision));
-        run(&mut view, vm)?;
+        mark_running(&mut view, vm)?;
     }
-    Ok((view, heard))
+    Ok((view, heartbeat_ages))
 }
 
-fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), Invalid> {
+fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), ValidationError> {
     let host = HostId::from_uuid(id(2, number));
     let name = HostName::new(format!("h{number}"))?;
     let address: Address = format!("h{number}:50051").parse()?;
@@ -170,7 +170,7 @@ fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), 
             memory_mb: 65_536,
         },
         usage: Usage::default(),
-        facts: HostFacts::default(),
+        facts: HostInfo::default(),
     })?;
     view.revision += 1;
     let stored = view.hosts.entry(host).or_default();
@@ -181,7 +181,7 @@ fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), 
 }
 
 /// The new host has started the VM.
-fn run(view: &mut ClusterView, vm: VmId) -> Result<(), Invalid> {
+fn mark_running(view: &mut ClusterView, vm: VmId) -> Result<(), ValidationError> {
     view.revision += 1;
     let revision = view.revision;
     let Some(stored) = view.vms.get_mut(&vm) else {

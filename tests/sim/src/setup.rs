@@ -2,19 +2,19 @@
 
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_types::{
-    Address, Affinity, AgentPolicy, Dependency, DependencyReached, Disk, DiskLocation, HaPolicy, HostName, HostRecord,
-    Operation, OperationKind, OperationState, PoolName, Progress, RestartPolicy, ShortName, Task, Timings, VmName,
-    VmNumber, VmRecord, VmRecordParts, VmSpec, VmSpecFields,
+    Address, Affinity, AgentPolicy, Dependency, DependencyCondition, Disk, DiskLocation, HaPolicy, HostName,
+    HostRecord, Operation, OperationKind, OperationState, PoolName, Progress, RestartPolicy, ShortName, Task, Timings,
+    VmName, VmNumber, VmRecord, VmRecordFields, VmSpec, VmSpecFields,
 };
 
-use crate::breaks::Breaks;
+use crate::breaks::BreakSet;
 use crate::ids;
 
 /// Milliseconds, both ends included.
-pub type Range = (u64, u64);
+pub type RangeMs = (u64, u64);
 
 /// The wall clock at the start.
-pub const WALL_MS: u64 = 1_000_000_000;
+pub const START_WALL_MS: u64 = 1_000_000_000;
 
 #[derive(Debug, Clone)]
 pub struct HostSetup {
@@ -47,7 +47,7 @@ impl HostSetup {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Disks {
+pub enum DiskSetup {
     None,
     Shared,
     Local,
@@ -58,7 +58,7 @@ pub enum Disks {
 pub struct VmSetup {
     pub name: String,
     pub memory_mb: u64,
-    pub disks: Disks,
+    pub disks: DiskSetup,
     pub ha: HaPolicy,
     pub priority: u8,
     pub restart: RestartPolicy,
@@ -77,7 +77,7 @@ impl VmSetup {
         Self {
             name: name.to_owned(),
             memory_mb: 1024,
-            disks: Disks::None,
+            disks: DiskSetup::None,
             ha: HaPolicy::Auto,
             priority: 100,
             restart: RestartPolicy::default(),
@@ -95,9 +95,9 @@ impl VmSetup {
     fn spec(&self) -> Option<VmSpec> {
         let mut fields = VmSpecFields::new(VmName::new(self.name.as_str()).ok()?, 1, self.memory_mb);
         let pool = match self.disks {
-            Disks::None => None,
-            Disks::Shared => Some("shared"),
-            Disks::Local | Disks::Replicated => Some("local"),
+            DiskSetup::None => None,
+            DiskSetup::Shared => Some("shared"),
+            DiskSetup::Local | DiskSetup::Replicated => Some("local"),
         };
         if let Some(pool) = pool {
             let pool = PoolName::new(pool).ok()?;
@@ -107,7 +107,7 @@ impl VmSetup {
                 .disks
                 .push(Disk::new(ShortName::new("root").ok()?, location, 1024));
         }
-        fields.copies = if self.disks == Disks::Replicated { 2 } else { 1 };
+        fields.replicas = if self.disks == DiskSetup::Replicated { 2 } else { 1 };
         fields.ha = self.ha;
         fields.priority = self.priority;
         fields.restart = self.restart;
@@ -125,7 +125,7 @@ impl VmSetup {
             prefer_apart_from: vms(&self.prefer_apart_from),
             prefer_together_with: Vec::new(),
         };
-        let until = DependencyReached::Running;
+        let until = DependencyCondition::Running;
         let after = self.after.map(|number| Dependency {
             vm: ids::vm(number),
             until,
@@ -137,9 +137,9 @@ impl VmSetup {
     /// The transaction with which a client creates it. `number` makes it unique.
     pub fn create(&self, number: u64, operation: u64, now_ms: u64) -> Option<Transaction> {
         let vmid = VmNumber::new(100 + u32::try_from(number).ok()?).ok()?;
-        let record = VmRecord::from_parts(VmRecordParts {
+        let record = VmRecord::from_fields(VmRecordFields {
             created_at_ms: now_ms,
-            ..VmRecordParts::new(ids::vm(number), vmid, self.spec()?)
+            ..VmRecordFields::new(ids::vm(number), vmid, self.spec()?)
         });
         let operation = Operation {
             id: ids::operation(operation),
@@ -168,22 +168,22 @@ impl VmSetup {
 pub struct Delays {
     /// Whether arbitrary choices are random; otherwise they always have the same result.
     pub random: bool,
-    pub net: Range,
-    pub commit: Range,
-    pub apply: Range,
-    pub launch: Range,
-    pub act: Range,
-    pub control: Range,
-    pub guard_late: Range,
-    pub election: Range,
+    pub net: RangeMs,
+    pub commit: RangeMs,
+    pub apply: RangeMs,
+    pub launch: RangeMs,
+    pub action: RangeMs,
+    pub control: RangeMs,
+    pub guard_late: RangeMs,
+    pub election: RangeMs,
     /// The percentage of messages that are late, and their delay.
     pub late_percent: u64,
-    pub late: Range,
+    pub late: RangeMs,
     pub loss_percent: u64,
     /// The percentage of actions on QEMUs that fail.
     pub fail_percent: u64,
     /// How long after a host's death the pool releases its locks.
-    pub lock_expiry: Range,
+    pub lock_expiry: RangeMs,
 }
 
 impl Delays {
@@ -195,7 +195,7 @@ impl Delays {
             commit: exactly(4),
             apply: exactly(2),
             launch: exactly(400),
-            act: exactly(20),
+            action: exactly(20),
             control: exactly(20),
             guard_late: exactly(0),
             election: exactly(1000),
@@ -214,7 +214,7 @@ impl Delays {
             commit: (2, 30),
             apply: (1, 40),
             launch: (50, 900),
-            act: (5, 120),
+            action: (5, 120),
             control: (10, 60),
             guard_late: (0, 100),
             election: (500, 1500),
@@ -228,16 +228,16 @@ impl Delays {
 }
 
 #[derive(Debug, Clone)]
-pub struct Setup {
+pub struct SimSetup {
     pub seed: u64,
     pub hosts: Vec<HostSetup>,
     pub vms: Vec<VmSetup>,
     pub timings: Timings,
     pub delays: Delays,
-    pub breaks: Breaks,
+    pub breaks: BreakSet,
     /// When all faults are repaired, and how long the simulation continues after that.
     pub heal_at_ms: u64,
-    pub rest_within_ms: u64,
+    pub converge_timeout_ms: u64,
     /// The percentage of keeper steps that a fault follows immediately.
     pub interrupt_percent: u64,
     /// Guests issue no I/O after this time.

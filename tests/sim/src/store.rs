@@ -14,40 +14,40 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{Epoch, HostId, Timings};
 
 /// What the commit of a migration is called in the log.
-pub const HAND_OVER: &str = "live migration";
+pub const MIGRATION_COMMIT: &str = "live migration";
 
 /// The author of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum By {
+pub enum TxnAuthor {
     Controller(usize),
     Agent(usize),
     Keeper(usize),
-    Contact(usize),
+    Session(usize),
     Client,
 }
 
 /// One transaction: the result of a step function, or a write by the I/O code of a host.
 #[derive(Debug, Clone)]
-pub struct Txn {
+pub struct SimTxn {
     pub change: Transaction,
-    pub by: By,
+    pub author: TxnAuthor,
     /// New timings for the cluster.
     pub timings: Option<Timings>,
-    pub what: &'static str,
+    pub label: &'static str,
 }
 
-impl Txn {
-    pub fn of(change: Transaction, by: By, what: &'static str) -> Self {
+impl SimTxn {
+    pub fn new(change: Transaction, author: TxnAuthor, label: &'static str) -> Self {
         Self {
             change,
-            by,
+            author,
             timings: None,
-            what,
+            label,
         }
     }
 
     /// The host whose heartbeat it contains.
-    pub fn heartbeat_of(&self) -> Option<HostId> {
+    pub fn heartbeat_host(&self) -> Option<HostId> {
         let first = self.change.puts.iter().find_map(|put| match put {
             Entry::Heartbeat(host, _) => Some(*host),
             _ => None,
@@ -58,7 +58,7 @@ impl Txn {
     fn apply_to(&self, view: &mut ClusterView, revision: u64) {
         self.change.apply_to(view, revision);
         if let Some(timings) = self.timings {
-            view.set(|config| config.timings = timings);
+            view.edit_settings(|config| config.timings = timings);
         }
         view.revision = revision;
         trim(view);
@@ -67,10 +67,10 @@ impl Txn {
 
 /// Enough decisions and finished operations for the decisions in a simulation. The daemon keeps more, but nothing here
 /// needs them.
-const KEEP: usize = 24;
+const MAX_HISTORY: usize = 24;
 
 fn trim(view: &mut ClusterView) {
-    while view.decisions.len() > KEEP {
+    while view.decisions.len() > MAX_HISTORY {
         view.decisions.pop_first();
     }
     if let Some(mut last) = view.decisions.last_entry() {
@@ -79,9 +79,9 @@ fn trim(view: &mut ClusterView) {
     let ended = view
         .operations
         .iter()
-        .filter(|(_, operation)| operation.value.is_ended());
+        .filter(|(_, operation)| operation.value.is_finished());
     let ended: Vec<_> = ended.map(|(id, _)| *id).collect();
-    for id in ended.iter().take(ended.len().saturating_sub(KEEP)) {
+    for id in ended.iter().take(ended.len().saturating_sub(MAX_HISTORY)) {
         view.operations.remove(id);
     }
 }
@@ -91,7 +91,7 @@ fn trim(view: &mut ClusterView) {
 pub struct Commit {
     pub view: Arc<ClusterView>,
     /// The host whose heartbeat it contains.
-    pub heartbeat_of: Option<HostId>,
+    pub heartbeat_host: Option<HostId>,
     /// It contains nothing except a heartbeat.
     pub only_heartbeat: bool,
 }
@@ -99,62 +99,62 @@ pub struct Commit {
 /// The state of a proposal.
 #[derive(Debug, Clone)]
 pub struct Proposal {
-    pub txn: Txn,
-    pub asker: Option<usize>,
-    pub reply: Reply,
+    pub txn: SimTxn,
+    pub requester: Option<usize>,
+    pub reply: ReplyTo,
     /// The member that accepted it, and the term; `None` while it is on its way.
-    pub taken: Option<(usize, u64)>,
+    pub accepted_by: Option<(usize, u64)>,
 }
 
 /// A heartbeat on its way, as its host knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
+pub struct SentHeartbeat {
     /// Identifies the wait for its answer.
     pub number: u64,
     pub epoch: Epoch,
-    pub opens: bool,
+    pub opens_session: bool,
     pub at_ms: u64,
     /// How long after it was sent leased VMs may execute, if it counts.
-    pub lasts_ms: u64,
+    pub lease_ms: u64,
 }
 
 /// Who gets the result of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reply {
+pub enum ReplyTo {
     Nobody,
     Keeper {
         vm: plasmavmc_types::VmId,
         number: u64,
     },
     Heartbeat {
-        life: u64,
-        sent: Sent,
+        run_id: u64,
+        sent: SentHeartbeat,
     },
     Write {
-        life: u64,
+        run_id: u64,
         vm: plasmavmc_types::VmId,
         number: u64,
     },
     Control {
-        life: u64,
+        run_id: u64,
         round: u64,
     },
-    Order {
-        life: u64,
+    StopGate {
+        run_id: u64,
         vm: plasmavmc_types::VmId,
         number: u64,
     },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum TxnOutcome {
     Done(u64),
     Raced,
     Unknown,
 }
 
 #[derive(Debug, Clone)]
-pub struct Store {
+pub struct SimStore {
     commits: VecDeque<Commit>,
     /// The initial state of a member that starts without data.
     initial: Commit,
@@ -163,34 +163,34 @@ pub struct Store {
     pub leader: Option<usize>,
     pub term: u64,
     pub proposals: BTreeMap<u64, Proposal>,
-    pub reads: BTreeMap<u64, Read>,
-    pub numbers: u64,
+    pub reads: BTreeMap<u64, PendingRead>,
+    pub last_id: u64,
 }
 
 /// A linearizable read on its way.
 #[derive(Debug, Clone, Copy)]
-pub struct Read {
-    pub asker: usize,
-    pub life: u64,
-    pub what: ReadFor,
+pub struct PendingRead {
+    pub requester: usize,
+    pub run_id: u64,
+    pub purpose: ReadPurpose,
     /// The leader that accepted it, its term, and its number of commits at that time.
-    pub taken: Option<(usize, u64, usize)>,
+    pub accepted_by: Option<(usize, u64, usize)>,
     pub issued_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadFor {
+pub enum ReadPurpose {
     CatchUp,
-    Contact { number: u64 },
+    Session { number: u64 },
     Thaw { vm: plasmavmc_types::VmId, number: u64 },
     Control { round: u64 },
 }
 
-impl Store {
+impl SimStore {
     pub fn new(view: ClusterView) -> Self {
         let first = Commit {
             view: Arc::new(view),
-            heartbeat_of: None,
+            heartbeat_host: None,
             only_heartbeat: false,
         };
         Self {
@@ -201,13 +201,13 @@ impl Store {
             term: 0,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
-            numbers: 0,
+            last_id: 0,
         }
     }
 
-    pub fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
     /// The index of the newest commit.
@@ -229,25 +229,25 @@ impl Store {
     }
 
     /// Appends the transaction and returns its revision. The caller has checked its compares.
-    pub fn append(&mut self, txn: &Txn) -> u64 {
+    pub fn append(&mut self, txn: &SimTxn) -> u64 {
         let mut view = (**self.newest()).clone();
         let revision = view.revision + 1;
         txn.apply_to(&mut view, revision);
         self.commits.push_back(Commit {
             view: Arc::new(view),
-            heartbeat_of: txn.heartbeat_of(),
+            heartbeat_host: txn.heartbeat_host(),
             only_heartbeat: txn.change.heartbeat.is_some(),
         });
         revision
     }
 
     /// Cuts the history after this index, including acknowledged commits.
-    pub fn end_at(&mut self, index: usize) {
+    pub fn truncate_after(&mut self, index: usize) {
         self.commits.truncate(index.saturating_sub(self.first) + 1);
     }
 
     /// Drops commits that no member needs any more.
-    pub fn forget_before(&mut self, index: usize) {
+    pub fn compact_before(&mut self, index: usize) {
         while self.first < index && self.commits.len() > 1 {
             self.commits.pop_front();
             self.first += 1;

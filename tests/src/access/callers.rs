@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::{ANSWERS_WITHIN, HOSTS, VM, World, is_passing};
-use crate::lab::cluster::access::{Person, channel, invite};
+use super::{ANSWERS_TIMEOUT, HOSTS, VM, World, is_passing};
+use crate::lab::cluster::access::{RemoteUser, channel, invite};
 use crate::lab::cluster::bare;
 
 /// How long a new key or the failure of another host may interrupt a client.
@@ -60,11 +60,11 @@ impl Call {
     }
 
     /// Looks for a VM of root, or creates and deletes this one.
-    async fn make(self, person: &Person, own: &str) -> Result<(), Status> {
+    async fn make(self, person: &RemoteUser, own: &str) -> Result<(), Status> {
         let mut vms = VmServiceClient::new(person.channel.clone());
         match self {
             Call::List => {
-                let listed = vms.list_vms(person.ask(ListVmsRequest::default())).await?;
+                let listed = vms.list_vms(person.request(ListVmsRequest::default())).await?;
                 match listed.into_inner().vms.iter().any(|vm| vm.name == VM) {
                     true => Ok(()),
                     false => Err(Status::not_found("it is not in the list")),
@@ -75,11 +75,11 @@ impl Call {
                     id: VM.to_owned(),
                     stale: false,
                 };
-                vms.get_vm(person.ask(request)).await.map(drop)
+                vms.get_vm(person.request(request)).await.map(drop)
             }
             Call::SshKeys => {
                 let mut cluster = ClusterServiceClient::new(person.channel.clone());
-                let request = person.ask(SetSshKeysRequest::default());
+                let request = person.request(SetSshKeysRequest::default());
                 cluster.set_ssh_keys(request).await.map(drop)
             }
             Call::Create => {
@@ -87,7 +87,7 @@ impl Call {
                     powered_off: true,
                     ..bare(own)
                 };
-                let created = vms.create_vm(person.ask(request)).await;
+                let created = vms.create_vm(person.request(request)).await;
                 accepting(Code::AlreadyExists, created.map(drop))
             }
             Call::Delete => {
@@ -95,12 +95,12 @@ impl Call {
                     id: own.to_owned(),
                     ..DeleteVmRequest::default()
                 };
-                let deleted = vms.delete_vm(person.ask(request)).await;
+                let deleted = vms.delete_vm(person.request(request)).await;
                 accepting(Code::NotFound, deleted.map(drop))
             }
             Call::Users => {
                 let mut users = UserServiceClient::new(person.channel.clone());
-                users.list_users(person.ask(ListUsersRequest {})).await.map(drop)
+                users.list_users(person.request(ListUsersRequest {})).await.map(drop)
             }
         }
     }
@@ -149,7 +149,7 @@ struct Caller<'a> {
     role: Role,
     only: Option<Limits>,
     /// With the key of the cluster that it is for.
-    login: Option<(Fingerprint, Person)>,
+    login: Option<(Fingerprint, RemoteUser)>,
 }
 
 /// Lets all clients call until the time is over.
@@ -241,13 +241,13 @@ impl Caller<'_> {
             call.make(person, own).await
         };
         let late = |_| Err(Status::deadline_exceeded("no answer"));
-        timeout(ANSWERS_WITHIN, attempt).await.unwrap_or_else(late)
+        timeout(ANSWERS_TIMEOUT, attempt).await.unwrap_or_else(late)
     }
 
     /// Logs in again if the key of the cluster was replaced.
-    async fn person(&mut self) -> Result<&Person> {
+    async fn person(&mut self) -> Result<&RemoteUser> {
         let authority = self.world.authority(self.host)?;
-        let is_valid = |(key, _): &(Fingerprint, Person)| *key == authority.fingerprint();
+        let is_valid = |(key, _): &(Fingerprint, RemoteUser)| *key == authority.fingerprint();
         if !self.login.as_ref().is_some_and(is_valid) {
             self.login = Some(self.log_in(&authority).await?);
         }
@@ -255,23 +255,23 @@ impl Caller<'_> {
         Ok(person)
     }
 
-    async fn log_in(&self, authority: &Authority) -> Result<(Fingerprint, Person)> {
-        let api = self.world.cluster.api(self.host);
+    async fn log_in(&self, authority: &Authority) -> Result<(Fingerprint, RemoteUser)> {
+        let api = self.world.cluster.api_address(self.host);
         if self.role == Role::Admin {
             // As root on a host, which has the key.
-            let tls = authority.host_tls(HostId::from_uuid(Uuid::nil()), &[])?.connects;
-            let person = Person {
+            let tls = authority.host_tls(HostId::from_uuid(Uuid::nil()), &[])?.client_config;
+            let person = RemoteUser {
                 channel: channel(&api, Some(tls))?,
                 bearer: None,
             };
             return Ok((authority.fingerprint(), person));
         }
-        let root = self.world.cluster.client_within(self.host, ANSWERS_WITHIN)?;
+        let root = self.world.cluster.client_with_timeout(self.host, ANSWERS_TIMEOUT)?;
         let name = self.name.clone();
         let removed = root.users().delete_user(DeleteUserRequest { name }).await;
         accepting(Code::NotFound, removed.map(drop))?;
         let invitation = invite(&root, &self.name, self.role, self.only.clone()).await?;
-        Ok((invitation.authority, Person::at(&api, &invitation)?))
+        Ok((invitation.authority, RemoteUser::with_server(&api, &invitation)?))
     }
 }
 

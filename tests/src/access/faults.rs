@@ -12,14 +12,14 @@ use tonic::Code;
 use uuid::Uuid;
 
 use super::renewals::BETWEEN;
-use super::{ANSWERS_WITHIN, HOSTS, PATIENCE, World};
+use super::{ANSWERS_TIMEOUT, HOSTS, PATIENCE, World};
 use crate::failover::until_elsewhere;
-use crate::lab::cluster::client::is_whole;
-use crate::lab::cluster::{HostedCluster, bare, until};
+use crate::lab::cluster::client::is_formed;
+use crate::lab::cluster::{NamespaceCluster, bare, until};
 
 /// The host that comes and goes.
 pub const FOURTH: usize = HOSTS;
-const JOINED_WITHIN: Duration = Duration::from_secs(60);
+const JOINED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn disturb(world: &World<'_>) -> Result<()> {
     let mut turn = 0;
@@ -50,9 +50,9 @@ async fn loses_power(world: &World<'_>) -> Result<()> {
     let vms = world.until_calm().await?;
     let any = rand::rng().random_range(0..vms.len());
     let vm = vms.values().nth(any).context("a VM")?;
-    let host = world.cluster.host_called(&vm.host)?;
+    let host = world.cluster.host_index(&vm.host)?;
     let asked = (host + 1) % HOSTS;
-    let client = world.cluster.client_within(asked, ANSWERS_WITHIN)?;
+    let client = world.cluster.client_with_timeout(asked, ANSWERS_TIMEOUT)?;
     client
         .until_vm(&vm.id, "a VM to be leased", PATIENCE, |vm| vm.leased)
         .await?;
@@ -71,7 +71,10 @@ async fn restarts(world: &World<'_>) -> Result<()> {
     let server = world.cluster.server(host).context("a server")?;
     world.goes_down(host);
     server.terminate();
-    until("a server to end", PATIENCE, async || server.exit().ok_or("it runs")).await?;
+    until("a server to end", PATIENCE, async || {
+        server.exit_status().ok_or("it runs")
+    })
+    .await?;
     world.count(|report| report.restarts += 1);
     world.comes_back(host).await
 }
@@ -87,7 +90,7 @@ async fn comes_and_goes(world: &World<'_>) -> Result<()> {
     world.is_back(FOURTH);
     works(cluster).await?;
 
-    let client = cluster.client_within(0, ANSWERS_WITHIN)?;
+    let client = cluster.client_with_timeout(0, ANSWERS_TIMEOUT)?;
     let id = until("the id of a host", PATIENCE, async || {
         let hosts = client.list_hosts().await?;
         let host = hosts.into_iter().find(|host| host.name == name).context("it is gone")?;
@@ -113,8 +116,8 @@ async fn comes_and_goes(world: &World<'_>) -> Result<()> {
 }
 
 /// A VM runs on the fourth host, and is deleted.
-async fn works(cluster: &HostedCluster) -> Result<()> {
-    let client = cluster.client_within(0, ANSWERS_WITHIN)?;
+async fn works(cluster: &NamespaceCluster) -> Result<()> {
+    let client = cluster.client_with_timeout(0, ANSWERS_TIMEOUT)?;
     let request = CreateVmRequest {
         affinity: Some(Affinity {
             hosts: vec![cluster.name(FOURTH)],
@@ -141,29 +144,29 @@ async fn works(cluster: &HostedCluster) -> Result<()> {
 }
 
 /// Lets the next host join. A new key voids invitations, so this may take several.
-pub async fn joins(cluster: &HostedCluster, host: usize) -> Result<()> {
+pub async fn joins(cluster: &NamespaceCluster, host: usize) -> Result<()> {
     until("a host to join", PATIENCE, async || {
         let joined = joins_with_an_invitation(cluster, host).await;
         joined.map_err(|error| format!("{error:#}"))
     })
     .await?;
     for asked in 0..=host {
-        cluster.until_whole(asked, host + 1).await?;
+        cluster.until_formed(asked, host + 1).await?;
     }
     Ok(())
 }
 
-async fn joins_with_an_invitation(cluster: &HostedCluster, host: usize) -> Result<()> {
-    let client = cluster.client_within(0, ANSWERS_WITHIN)?;
-    let invitation = client.invitation(1).await?;
-    cluster.serve(host, &["--join", &invitation])?;
+async fn joins_with_an_invitation(cluster: &NamespaceCluster, host: usize) -> Result<()> {
+    let client = cluster.client_with_timeout(0, ANSWERS_TIMEOUT)?;
+    let invitation = client.create_invitation(1).await?;
+    cluster.start_server(host, &["--join", &invitation])?;
     let server = cluster.server(host).context("a server")?;
-    let joined = until("it to be a member", JOINED_WITHIN, async || {
-        if server.exit().is_some() {
+    let joined = until("it to be a member", JOINED_TIMEOUT, async || {
+        if server.exit_status().is_some() {
             return Ok(false);
         }
         match client.status().await {
-            Ok(status) if is_whole(&status, host + 1) => Ok(true),
+            Ok(status) if is_formed(&status, host + 1) => Ok(true),
             Ok(status) => Err(format!("{status:?}")),
             Err(status) => Err(status.to_string()),
         }

@@ -29,7 +29,7 @@ use self::strangers::Revoked;
 use crate::bench::failover::wall_ms;
 use crate::failover::torture::{Seen, until_all_run};
 use crate::failover::{Sampler, movable, running_leased};
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 
 /// The hosts that stay. One more comes and goes.
 const HOSTS: usize = 3;
@@ -38,11 +38,11 @@ const VMS: usize = 4;
 const VM: &str = "vm-0";
 const QUICK_MINUTES: u64 = 3;
 /// How long one attempt of a client may take.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const ANSWERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the test waits, to distinguish slow from never.
 const PATIENCE: Duration = Duration::from_secs(180);
 /// How long after its return a host may not know yet what has happened meanwhile.
-const SETTLES_WITHIN_MS: u64 = 10_000;
+const SETTLES_TIMEOUT_MS: u64 = 10_000;
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A mistake that repeats itself must not fill the last line.
 const PROBLEMS: usize = 50;
@@ -102,7 +102,7 @@ impl Report {
 pub fn run(options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let minutes = if options.quick { QUICK_MINUTES } else { options.minutes };
-    let cluster = HostedCluster::build(HOSTS + 1)?;
+    let cluster = NamespaceCluster::build(HOSTS + 1)?;
     let sampler = Sampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         form(&cluster).await?;
@@ -119,8 +119,8 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 /// Founds the cluster, and starts its VMs.
-async fn form(cluster: &HostedCluster) -> Result<()> {
-    cluster.found().await?;
+async fn form(cluster: &NamespaceCluster) -> Result<()> {
+    cluster.init().await?;
     for host in 1..HOSTS {
         faults::joins(cluster, host).await?;
     }
@@ -154,7 +154,7 @@ async fn torture(world: &World<'_>) {
 async fn watch_fences(world: &World<'_>) -> Result<()> {
     let mut turn = 0;
     while !world.is_over() {
-        let client = world.cluster.client_within(turn % HOSTS, ANSWERS_WITHIN)?;
+        let client = world.cluster.client_with_timeout(turn % HOSTS, ANSWERS_TIMEOUT)?;
         // A host that is down does not answer. The next one is asked then.
         let hosts = client.list_hosts().await.unwrap_or_default();
         let fenced = hosts.into_iter().filter(|host| host.fenced_at_ms > 0);
@@ -175,7 +175,7 @@ fn is_passing(status: &Status) -> bool {
 
 /// What all parts of a run share.
 struct World<'a> {
-    cluster: &'a HostedCluster,
+    cluster: &'a NamespaceCluster,
     sampler: &'a Sampler,
     ends: Instant,
     /// Hosts may be in any state.
@@ -192,7 +192,7 @@ struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    fn new(cluster: &'a HostedCluster, sampler: &'a Sampler, span: Duration) -> Self {
+    fn new(cluster: &'a NamespaceCluster, sampler: &'a Sampler, span: Duration) -> Self {
         let world = Self {
             cluster,
             sampler,
@@ -248,14 +248,14 @@ impl<'a> World<'a> {
 
     /// Whether a host is up, and has had time to learn what happened before.
     fn has_settled(&self, host: usize) -> bool {
-        let since_ms = wall_ms().saturating_sub(SETTLES_WITHIN_MS);
+        let since_ms = wall_ms().saturating_sub(SETTLES_TIMEOUT_MS);
         self.outages.lock().is_up_since(&self.cluster.name(host), since_ms)
     }
 
     /// Starts the server of a host again, and waits until everything runs.
     async fn comes_back(&self, host: usize) -> Result<()> {
         self.cluster.lab()[host].power_on()?;
-        self.cluster.serve(host, &[])?;
+        self.cluster.start_server(host, &[])?;
         self.until_calm().await?;
         self.is_back(host);
         Ok(())
@@ -264,7 +264,7 @@ impl<'a> World<'a> {
     /// Waits until the hosts that stay form the cluster, and each VM runs once.
     async fn until_calm(&self) -> Result<Seen> {
         for host in 0..HOSTS {
-            self.cluster.until_whole(host, HOSTS).await?;
+            self.cluster.until_formed(host, HOSTS).await?;
         }
         let (seen, _) = until_all_run(self.cluster, HOSTS, self.sampler, VMS).await?;
         Ok(seen)
@@ -272,7 +272,7 @@ impl<'a> World<'a> {
 
     /// The key of the cluster, as a host has it. Fails while it is replaced there.
     fn authority(&self, host: usize) -> Result<Authority> {
-        let directory = self.cluster.authority(host);
+        let directory = self.cluster.ca_dir(host);
         let read = || -> Result<Authority> { Authority::load(&directory)?.context("the host has no key") };
         // A certificate and a key that do not belong together are never read twice.
         let (first, second) = (read()?, read()?);
@@ -319,7 +319,7 @@ impl<'a> World<'a> {
 
     /// Those that every host must know by now.
     fn revoked_for_a_while(&self) -> Vec<Revoked> {
-        let before_ms = wall_ms().saturating_sub(SETTLES_WITHIN_MS);
+        let before_ms = wall_ms().saturating_sub(SETTLES_TIMEOUT_MS);
         let mut revoked = self.revoked();
         revoked.retain(|revoked| revoked.since_ms < before_ms);
         revoked

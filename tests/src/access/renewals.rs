@@ -14,8 +14,8 @@ use crate::lab::cluster::{code_and_reason, until};
 /// The time between two replacements, in which users log in again and work.
 pub const BETWEEN: Duration = Duration::from_secs(5);
 /// A replacement waits for hosts that do not answer.
-const REPLACED_WITHIN: Duration = Duration::from_secs(60);
-const BEGUN_WITHIN: Duration = Duration::from_secs(10);
+const REPLACED_TIMEOUT: Duration = Duration::from_secs(60);
+const BEGUN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time from the arrival of a new key until the server dies. Most replacements take longer.
 const LIVES_ON_MS: u64 = 400;
 /// What a replacement may answer if a host is down, or if another one is under way.
@@ -44,7 +44,7 @@ pub async fn renew(world: &World<'_>) -> Result<()> {
 /// Replaces the key through one host. Returns the fingerprint of the new one, or `None` if this has to be repeated.
 async fn replace(world: &World<'_>, asked: usize) -> Result<Option<String>> {
     let before = world.authorities();
-    let client = world.cluster.client_within(asked, REPLACED_WITHIN)?;
+    let client = world.cluster.client_with_timeout(asked, REPLACED_TIMEOUT)?;
     match client.cluster().rotate_authority(RotateAuthorityRequest {}).await {
         Ok(answer) => {
             let new = answer.into_inner().authority;
@@ -60,10 +60,10 @@ async fn replace(world: &World<'_>, asked: usize) -> Result<Option<String>> {
 /// Kills the server that replaces the key, at any moment of that.
 async fn interrupted(world: &World<'_>, asked: usize) -> Result<()> {
     let _outage = world.outage.lock().await;
-    let keys = world.cluster.authority(asked);
+    let keys = world.cluster.ca_dir(asked);
     let server = world.cluster.server(asked).context("a server")?;
     let killed = async {
-        let begun = until("a new key to arrive", BEGUN_WITHIN, async || {
+        let begun = until("a new key to arrive", BEGUN_TIMEOUT, async || {
             match keys.join("next").exists() || keys.join("old").exists() {
                 true => Ok(()),
                 false => Err("it has not"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use plasmavmc_identity::{Authority, Fingerprint, connects_to};
+use plasmavmc_identity::{Authority, Fingerprint, pinned_client_config};
 use plasmavmc_proto::api::ClusterStatusRequest;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::node::AuthorityRequest;
@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::ClientConfig;
 use uuid::Uuid;
 
-use super::{ANSWERS_WITHIN, HOSTS, World};
-use crate::lab::cluster::access::{accepts_tls12, channel, shows};
+use super::{ANSWERS_TIMEOUT, HOSTS, World};
+use crate::lab::cluster::access::{accepts_tls12, channel, tls_with_client_cert};
 
 const BETWEEN: Duration = Duration::from_secs(1);
 /// How many of the latest certificates are tried each time. At the end, all are.
@@ -47,19 +47,19 @@ async fn visit(world: &World<'_>, host: usize) -> Result<()> {
         return Ok(());
     };
     let key = authority.fingerprint();
-    let foreign = shows(key, &Authority::generate()?, nobody())?;
+    let foreign = tls_with_client_cert(key, &Authority::generate()?, nobody())?;
     for (how, tls) in [
         ("a connection without encryption", None),
-        ("a connection without a login", Some(connects_to(key)?)),
+        ("a connection without a login", Some(pinned_client_config(key)?)),
         ("a certificate of another cluster", Some(foreign)),
     ] {
         judge(world, host, how, served(world, host, tls).await?);
     }
     let mut is_old_accepted = [false; 2];
-    let ports = [world.cluster.api(host), world.cluster.member(host)];
+    let ports = [world.cluster.api_address(host), world.cluster.member_address(host)];
     for (is_accepted, address) in is_old_accepted.iter_mut().zip(&ports) {
         // A host that is down accepts nothing.
-        let accepts = timeout(ANSWERS_WITHIN, accepts_tls12(address)).await;
+        let accepts = timeout(ANSWERS_TIMEOUT, accepts_tls12(address)).await;
         *is_accepted = matches!(accepts, Ok(Ok(true)));
     }
     judge(world, host, "TLS 1.2", is_old_accepted);
@@ -94,19 +94,29 @@ fn nobody() -> HostId {
 
 /// Which of the ports for clients and for hosts a certificate opens that was valid once.
 pub async fn opened_by(world: &World<'_>, host: usize, valid: Fingerprint, revoked: &Revoked) -> Result<[bool; 2]> {
-    served(world, host, Some(shows(valid, &revoked.authority, revoked.host)?)).await
+    served(
+        world,
+        host,
+        Some(tls_with_client_cert(valid, &revoked.authority, revoked.host)?),
+    )
+    .await
 }
 
 /// The same for the valid key. This shows that the ports do not refuse everybody.
 pub async fn is_served(world: &World<'_>, host: usize, own: &Authority) -> Result<[bool; 2]> {
-    served(world, host, Some(shows(own.fingerprint(), own, nobody())?)).await
+    served(
+        world,
+        host,
+        Some(tls_with_client_cert(own.fingerprint(), own, nobody())?),
+    )
+    .await
 }
 
 async fn served(world: &World<'_>, host: usize, tls: Option<Arc<ClientConfig>>) -> Result<[bool; 2]> {
-    let mut clients = ClusterServiceClient::new(channel(&world.cluster.api(host), tls.clone())?);
-    let mut members = NodeClient::new(channel(&world.cluster.member(host), tls)?);
-    let by_clients = timeout(ANSWERS_WITHIN, clients.status(ClusterStatusRequest {})).await;
+    let mut clients = ClusterServiceClient::new(channel(&world.cluster.api_address(host), tls.clone())?);
+    let mut members = NodeClient::new(channel(&world.cluster.member_address(host), tls)?);
+    let by_clients = timeout(ANSWERS_TIMEOUT, clients.status(ClusterStatusRequest {})).await;
     // Without a key, this only asks. Other calls are served to removed hosts, too, so that others can catch up.
-    let by_members = timeout(ANSWERS_WITHIN, members.authority(AuthorityRequest::default())).await;
+    let by_members = timeout(ANSWERS_TIMEOUT, members.authority(AuthorityRequest::default())).await;
     Ok([matches!(by_clients, Ok(Ok(_))), matches!(by_members, Ok(Ok(_)))])
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::failover::writers::Writers;
 use crate::failover::{Sampler, leader, leased_on, movable, until_elsewhere};
-use crate::lab::cluster::{Client, HostedCluster, micro, until};
+use crate::lab::cluster::{Client, NamespaceCluster, micro, until};
 use crate::replicas::{journaling, until_protected};
 
 const HOSTS: usize = 3;
@@ -58,7 +58,7 @@ pub fn run(options: &Options) -> Result<Figures> {
     } else {
         (options.trials, options.many)
     };
-    let cluster = HostedCluster::build(HOSTS)?;
+    let cluster = NamespaceCluster::build(HOSTS)?;
     let sampler = Sampler::start(cluster.lab().directory());
     let figures = cluster.run(async || {
         cluster.form().await?;
@@ -99,7 +99,7 @@ fn guest(name: &str) -> Result<CreateVmRequest> {
 }
 
 /// Cuts the power of a host whose VM has a guest with an agent.
-async fn one(cluster: &HostedCluster, is_leader: bool, trial: usize, replicated: bool) -> Result<Trial> {
+async fn one(cluster: &NamespaceCluster, is_leader: bool, trial: usize, replicated: bool) -> Result<Trial> {
     let leads = leader(cluster, 0).await?;
     let victim = (0..HOSTS).find(|host| (*host == leads) == is_leader).context("one")?;
     let asked = (0..HOSTS)
@@ -134,19 +134,19 @@ async fn one(cluster: &HostedCluster, is_leader: bool, trial: usize, replicated:
     })
 }
 
-async fn protected_on(cluster: &HostedCluster, host: usize, mut request: CreateVmRequest) -> Result<Vm> {
+async fn protected_on(cluster: &NamespaceCluster, host: usize, mut request: CreateVmRequest) -> Result<Vm> {
     request.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(host)];
     let client = cluster.client(host)?;
-    let vm = until_protected(&client, &client.running(request).await?.id).await?;
+    let vm = until_protected(&client, &client.create_running(request).await?.id).await?;
     ensure!(vm.host == cluster.name(host), "{vm:?}");
     Ok(vm)
 }
 
-async fn bring_back(cluster: &HostedCluster, victim: usize, asked: usize) -> Result<()> {
+async fn bring_back(cluster: &NamespaceCluster, victim: usize, asked: usize) -> Result<()> {
     cluster.lab()[victim].power_on()?;
-    cluster.serve(victim, &[])?;
+    cluster.start_server(victim, &[])?;
     for host in [asked, victim] {
-        cluster.until_whole(host, HOSTS).await?;
+        cluster.until_formed(host, HOSTS).await?;
     }
     Ok(())
 }
@@ -168,7 +168,7 @@ async fn decided(client: &Client, vm: &Vm, cut_ms: u64) -> Result<(f64, f64)> {
 }
 
 /// Cuts the power of a host with many VMs. Returns the time until the last of them executes elsewhere.
-async fn at_once(cluster: &HostedCluster, many: usize) -> Result<f64> {
+async fn at_once(cluster: &NamespaceCluster, many: usize) -> Result<f64> {
     let leads = leader(cluster, 0).await?;
     let victim = (leads + 1) % HOSTS;
     let first = leased_on(cluster, victim, movable("many-0")).await?;

@@ -19,8 +19,8 @@ use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
-use crate::lab::figures::rounded;
 use crate::lab::machine::agent_binary;
+use crate::lab::stats::rounded;
 
 pub const AGENT_DISK_MB: u64 = 256;
 const LOADER: &str = "ld-linux-x86-64.so.2";
@@ -29,8 +29,8 @@ exec /data/ld-linux-x86-64.so.2 --library-path /data /data/plasmavmc-agent \
     --port /dev/virtio-ports/org.plasmavmc.agent.0
 ";
 const GUESTS: usize = 500;
-const REPORT_EVERY: Duration = Duration::from_secs(10);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const ANSWERS_TIMEOUT: Duration = Duration::from_secs(60);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
 /// The kernel counts the time of processes in these ticks.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -117,7 +117,7 @@ pub async fn reported(telemetry: &Telemetry, since: Instant) -> Result<Report> {
         {
             return Ok(report);
         }
-        ensure!(start.elapsed() < ANSWERS_WITHIN, "the guest does not report");
+        ensure!(start.elapsed() < ANSWERS_TIMEOUT, "the guest does not report");
         tokio::time::sleep(BETWEEN_LOOKS).await;
     }
 }
@@ -182,7 +182,7 @@ fn play(ports: &[PathBuf], span: Duration) -> Result<()> {
     let mut guests = Vec::new();
     for port in ports {
         let mut stream = UnixStream::connect(port)?;
-        stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
+        stream.set_read_timeout(Some(ANSWERS_TIMEOUT))?;
         let session = pinged(&mut stream)?;
         let hello = Hello {
             session,
@@ -198,7 +198,7 @@ fn play(ports: &[PathBuf], span: Duration) -> Result<()> {
     let begun = Instant::now();
     while begun.elapsed() < span {
         for guest in &mut guests {
-            pause(REPORT_EVERY / GUESTS as u32);
+            pause(REPORT_INTERVAL / GUESTS as u32);
             guest.write_all(&report)?;
         }
     }

@@ -10,12 +10,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::argv::{Placed, disk_node, top_node};
+use plasmavmc_kvm::argv::{VmResources, disk_node, top_node};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
-use plasmavmc_kvm::qmp::connect_for_urgent;
-use plasmavmc_kvm::replicas::{Copies, Replica, ReplicaKey, ReplicaName};
+use plasmavmc_kvm::qmp::connect_oob;
+use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{Opening, StorageDaemon};
+use plasmavmc_storage::replicas::{ReplicaExportParams, StorageDaemon};
 use plasmavmc_types::{Disk, DiskFormat, VmName, VmSpec, VmSpecFields};
 use serde::Serialize;
 use serde_json::json;
@@ -69,7 +69,7 @@ struct Side {
 
 async fn new_disk(file: &Path) -> Result<Disk> {
     let disk = disk("root", file, DiskFormat::Qcow2, SIZE_MB)?;
-    replicas::create(&QemuImg::find(None).await?, &disk, &Placed::default()).await?;
+    replicas::create(&QemuImg::find(None).await?, &disk, &VmResources::default()).await?;
     Ok(disk)
 }
 
@@ -82,7 +82,7 @@ impl Side {
         let mut command = Command::new("qemu-system-x86_64");
         command.args("-nodefaults -display none -machine none -S -mon chardev=copies,mode=control".split(' '));
         command.args(["-chardev", "socket,id=copies,path=copies.sock,server=on,wait=off"]);
-        for node in VerifiedDisk::check(&disk, &Placed::default())
+        for node in VerifiedDisk::check(&disk, &VmResources::default())
             .await?
             .block_nodes()?
             .into_iter()
@@ -98,13 +98,16 @@ impl Side {
         let mut fields = VmSpecFields::new(VmName::new("bench")?, 1, 64);
         fields.disks = vec![disk.clone()];
         let spec = VmSpec::new(fields)?;
-        let copies = until("QEMU", SOON, async || Copies::connect(&directory, &spec, None).await).await?;
+        let copies = until("QEMU", SOON, async || {
+            Replication::connect(&directory, &spec, None).await
+        })
+        .await?;
         let mut pids = vec![qemu.id().context("QEMU has ended")?];
         if let Some(file) = replica {
             pids.push(join(&copies, file).await?);
         }
         copies.close().await;
-        let qmp = connect_for_urgent(&directory.join("copies.sock"), SOON).await?.qmp;
+        let qmp = connect_oob(&directory.join("copies.sock"), SOON).await?.qmp;
         let address = json!({ "addr": { "type": "unix", "data": { "path": "load.sock" } } });
         qmp.execute_raw("nbd-server-start", address, SOON).await?;
         let export =
@@ -146,7 +149,7 @@ impl Side {
 }
 
 /// Gives an empty disk an empty replica. Returns the process that writes it.
-async fn join(copies: &Copies, file: &Path) -> Result<u32> {
+async fn join(copies: &Replication, file: &Path) -> Result<u32> {
     let (disk, name, key) = (
         new_disk(file).await?,
         ReplicaName::new("b", 1, 1),
@@ -154,19 +157,19 @@ async fn join(copies: &Copies, file: &Path) -> Result<u32> {
     );
     let keys = file.parent().context("a file in no directory")?;
     key.write(keys, None)?;
-    let opening = Opening {
+    let opening = ReplicaExportParams {
         disk: &disk,
-        placed: &Placed::default(),
+        placed: &VmResources::default(),
         name: &name,
         address: "127.0.0.1:0".parse()?,
         keys,
     };
     let disks = [(disk.name.clone(), StorageDaemon::default().open(opening).await?)].into();
-    let replica = Replica { name, disks, key };
+    let replica = ReplicaEndpoint { name, disks, key };
     copies.track("b").await?;
     copies.attach(&replica).await?;
     copies.join(&replica.name, &[]).await?;
-    let opened = replicas::opened()?.into_iter().find(|opened| opened.path == file);
+    let opened = replicas::list_exports()?.into_iter().find(|opened| opened.path == file);
     Ok(opened.context("no program has the replica")?.pid.try_into()?)
 }
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use clap::{Parser, Subcommand};
 use plasmavmc_tests::guests::{channel, debian, patch};
-use plasmavmc_tests::lab::hosts::{DiskPlan, Lab, LabPlan, Program};
+use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, Program};
 use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
@@ -161,9 +161,9 @@ fn run_failpoints(options: &Failpoints) -> anyhow::Result<bool> {
 }
 
 fn hold_lab(hosts: usize, disk_mib: u32) -> anyhow::Result<()> {
-    let lab = Lab::build(LabPlan {
+    let lab = Lab::build(LabConfig {
         hosts,
-        disk: DiskPlan::Limited { mib: disk_mib },
+        disk: HostDiskKind::Limited { mib: disk_mib },
     })?;
     for host in lab.hosts() {
         // Starts a process in its own session on each host, so that the caller can check that it ends with the lab.

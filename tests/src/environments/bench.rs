@@ -9,8 +9,8 @@ use anyhow::{Result, ensure};
 use serde_json::{Map, Value, json};
 
 use super::{apply, diff};
-use crate::lab::cluster::HostedCluster;
-use crate::lab::figures::{percentile, rounded};
+use crate::lab::cluster::NamespaceCluster;
+use crate::lab::stats::{percentile, rounded};
 
 const HOSTS: usize = 3;
 const VMS: usize = 490;
@@ -28,14 +28,14 @@ pub type Figures = BTreeMap<&'static str, Value>;
 
 /// Runs everything and returns the figures by name.
 pub fn run(options: &Options) -> Result<Figures> {
-    let cluster = HostedCluster::build(HOSTS)?;
+    let cluster = NamespaceCluster::build(HOSTS)?;
     cluster.run(async || {
         cluster.form().await?;
         measure(&cluster, if options.quick { 1 } else { ROUNDS }).await
     })
 }
 
-async fn measure(cluster: &HostedCluster, rounds: usize) -> Result<Figures> {
+async fn measure(cluster: &NamespaceCluster, rounds: usize) -> Result<Figures> {
     let file = cluster.lab().directory().join("many.yaml");
     std::fs::write(&file, declared().to_string())?;
     let file = file.display().to_string();

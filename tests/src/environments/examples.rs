@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use super::mirror::MIRROR;
 use super::{Said, mirror, typed};
-use crate::lab::cluster::{HostedCluster, PUBLISHER, Publisher, offer, until};
+use crate::lab::cluster::{NamespaceCluster, PUBLISHER_ADDRESS, Publisher, catalogue_entry, until};
 use crate::lab::machine::{debian_disk, stripped_agent};
 
 const FILES: [(&str, &str); 3] = [
@@ -27,8 +27,8 @@ const FILES: [(&str, &str); 3] = [
 ];
 const IMAGE: &str = "debian-12";
 /// Guests without KVM boot and install packages, one after the other.
-const APPLIED_WITHIN: Duration = Duration::from_secs(3600);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(900);
+const APPLIED_TIMEOUT: Duration = Duration::from_secs(3600);
+const ANSWERS_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -64,7 +64,7 @@ pub fn run(options: &Options) -> Result<Report> {
     let mut report = Report::default();
     for example in &options.only {
         let begun = Instant::now();
-        let cluster = HostedCluster::build_with_images(1, &offer(IMAGE, "debian.qcow2"))?;
+        let cluster = NamespaceCluster::build_with_images(1, &catalogue_entry(IMAGE, "debian.qcow2"))?;
         match cluster.run(async || try_out(&cluster, *example).await) {
             Ok(()) => drop(report.examples.insert(*example, begun.elapsed().as_secs_f64())),
             Err(error) => {
@@ -76,16 +76,16 @@ pub fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn try_out(cluster: &HostedCluster, example: Example) -> Result<()> {
+async fn try_out(cluster: &NamespaceCluster, example: Example) -> Result<()> {
     let directory = cluster.lab().directory();
     let published = directory.join("publisher");
     std::fs::create_dir(&published)?;
     std::os::unix::fs::symlink(debian_disk()?, published.join("debian.qcow2"))?;
-    let _publisher = Publisher::start(&published, PUBLISHER).await?;
+    let _publisher = Publisher::start(&published, PUBLISHER_ADDRESS).await?;
     let _mirror = mirror::serve(&directory.join("mirror")).await?;
     let agent = stripped_agent(directory)?.display().to_string();
-    cluster.serve(0, &["--init", "--guest-agent", &agent])?;
-    cluster.until_whole(0, 1).await?;
+    cluster.start_server(0, &["--init", "--guest-agent", &agent])?;
+    cluster.until_formed(0, 1).await?;
     for (name, text) in FILES {
         std::fs::write(directory.join(name), text)?;
     }
@@ -98,7 +98,7 @@ async fn try_out(cluster: &HostedCluster, example: Example) -> Result<()> {
 }
 
 struct User<'a> {
-    cluster: &'a HostedCluster,
+    cluster: &'a NamespaceCluster,
     directory: &'a Path,
 }
 
@@ -109,7 +109,7 @@ impl User<'_> {
         self.applies_once(&format!("apply -f {} --yes", file.display())).await?;
         // Nobody has asked for plasmavmc-agent: the host installs it when cloud-init has ended.
         let client = self.cluster.client(0)?;
-        let reports = client.until_vm("hello", "the guest to report", ANSWERS_WITHIN, |vm| {
+        let reports = client.until_vm("hello", "the guest to report", ANSWERS_TIMEOUT, |vm| {
             vm.telemetry.is_some()
         });
         reports.await?;
@@ -154,7 +154,7 @@ impl User<'_> {
 
     async fn types(&self, line: &str, status: i32) -> Result<Said> {
         let words: Vec<&str> = line.split(' ').collect();
-        let said = typed(self.cluster, 0, &words, APPLIED_WITHIN).await?;
+        let said = typed(self.cluster, 0, &words, APPLIED_TIMEOUT).await?;
         eprintln!("$ plasmavmc {line}\n{}{}", said.stdout, said.stderr);
         said.with_status(status).context(line.to_owned())
     }
@@ -170,7 +170,7 @@ impl User<'_> {
 
     /// Waits until this port of the host serves a page with this text.
     async fn page_has(&self, port: u16, text: &str) -> Result<()> {
-        until(&format!("{text:?} at port {port}"), ANSWERS_WITHIN, async || {
+        until(&format!("{text:?} at port {port}"), ANSWERS_TIMEOUT, async || {
             let mut stream = TcpStream::connect((self.cluster.lab()[0].ipv4(), port)).await?;
             stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
             let mut page = String::new();

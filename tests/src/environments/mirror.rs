@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::lab::cluster::run_tool;
-use crate::lab::machine::built;
+use crate::lab::machine::guest_dir_containing;
 
 /// The debian guest has this address in its list of mirrors.
 pub const MIRROR: &str = "10.77.0.1:5000";
@@ -38,7 +38,7 @@ const IMAGES: [(&str, &str, &str); 2] = [
 
 /// Serves until the returned value is dropped. `directory` must not exist yet.
 pub async fn serve(directory: &Path) -> Result<AbortOnDropHandle<()>> {
-    let packages = built("mirror", "busybox")?;
+    let packages = guest_dir_containing("mirror", "busybox")?;
     std::fs::create_dir(directory)?;
     symlink(packages.join("debian"), directory.join("debian"))?;
     let layer = layer(directory, &packages.join("busybox"))?;

@@ -15,13 +15,13 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::lab::cluster::{Client, HostedCluster, micro, until};
+use crate::lab::cluster::{Client, NamespaceCluster, micro, until};
 
 pub use typed::{Said, Typed, typed};
 
 /// Long enough for all guests of a file to boot under TCG, one after the other.
-pub const APPLIED_WITHIN: Duration = Duration::from_secs(300);
-const PLANNED_WITHIN: Duration = Duration::from_secs(60);
+pub const APPLIED_TIMEOUT: Duration = Duration::from_secs(300);
+const PLANNED_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit status of `plasmavmc diff` if it finds changes.
 const CHANGES: i32 = 8;
 
@@ -42,27 +42,27 @@ struct Plan {
 }
 
 /// Runs `plasmavmc diff`, and returns what it would change.
-pub async fn diff(cluster: &HostedCluster, host: usize, file: &str, flags: &[&str]) -> Result<Vec<Change>> {
+pub async fn diff(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Vec<Change>> {
     let words = [&["-o", "json", "diff", "-f", file], flags].concat();
-    let said = typed(cluster, host, &words, PLANNED_WITHIN).await?;
+    let said = typed(cluster, host, &words, PLANNED_TIMEOUT).await?;
     let plan: Plan = serde_json::from_str(&said.stdout).with_context(|| format!("no plan: {said:?}"))?;
     said.with_status(if plan.changes.is_empty() { 0 } else { CHANGES })?;
     Ok(plan.changes)
 }
 
 /// Starts `plasmavmc apply`.
-pub fn begin_apply(cluster: &HostedCluster, host: usize, file: &str, flags: &[&str]) -> Result<Typed> {
+pub fn begin_apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Typed> {
     Typed::begin(cluster, host, &[&["apply", "--yes", "-f", file], flags].concat())
 }
 
 /// Runs `plasmavmc apply` until it ends.
-pub async fn apply(cluster: &HostedCluster, host: usize, file: &str, flags: &[&str]) -> Result<Said> {
-    begin_apply(cluster, host, file, flags)?.ended(APPLIED_WITHIN).await
+pub async fn apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Said> {
+    begin_apply(cluster, host, file, flags)?.ended(APPLIED_TIMEOUT).await
 }
 
 /// Waits until no server works on anything.
 pub async fn until_idle(client: &Client) -> Result<()> {
-    until("all operations to end", APPLIED_WITHIN, async || {
+    until("all operations to end", APPLIED_TIMEOUT, async || {
         let open = client.open_operations().await?;
         ensure!(open.is_empty(), "{open:?}");
         anyhow::Ok(())

@@ -16,10 +16,10 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::{APPLIED_WITHIN, Typed, apply, begin_apply, micro_guests, typed, until_idle};
+use super::{APPLIED_TIMEOUT, Typed, apply, begin_apply, micro_guests, typed, until_idle};
 use crate::failover::torture::{Seen, until_all_run};
 use crate::failover::{Sampler, Striker, leader};
-use crate::lab::cluster::{Client, HostedCluster, until};
+use crate::lab::cluster::{Client, NamespaceCluster, until};
 use crate::lab::machine::debian_disk;
 
 const HOSTS: usize = 3;
@@ -27,7 +27,7 @@ const HOSTS: usize = 3;
 const CHAINS: usize = 4;
 const NETWORK: &str = "backend";
 /// How often the file is applied before the round counts as stuck.
-const MOST_RUNS: usize = 5;
+const MAX_RUNS: usize = 5;
 /// About as long as an undisturbed apply takes under TCG.
 const UNDISTURBED: Duration = Duration::from_secs(30);
 /// Long enough for a host to be fenced.
@@ -35,7 +35,7 @@ const LONGEST_ABSENCE_MS: u64 = 8000;
 /// With `--debian`, these boot from an image.
 const DEBIAN: [&str; 2] = ["db-1", "db-2"];
 const IMAGE: &str = "debian-12";
-const REMOVED_WITHIN: Duration = Duration::from_secs(180);
+const REMOVED_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -101,7 +101,7 @@ impl Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let begun = Instant::now();
-    let cluster = HostedCluster::build(HOSTS)?;
+    let cluster = NamespaceCluster::build(HOSTS)?;
     let sampler = Sampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;
@@ -116,14 +116,14 @@ pub fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn rage(cluster: &HostedCluster, sampler: &Sampler, options: &Options) -> Result<Report> {
+async fn rage(cluster: &NamespaceCluster, sampler: &Sampler, options: &Options) -> Result<Report> {
     let needs = chains();
     let file = cluster.lab().directory().join("torture.yaml");
     std::fs::write(&file, declared(&needs, options.debian)?.to_string())?;
     if options.debian {
         let disk = debian_disk()?.display().to_string();
         let import = ["image", "import", &disk, "--replace", "--name", IMAGE];
-        typed(cluster, 0, &import, APPLIED_WITHIN).await?.with_status(0)?;
+        typed(cluster, 0, &import, APPLIED_TIMEOUT).await?.with_status(0)?;
     }
     let mut torture = Torture {
         striker: Striker {
@@ -245,13 +245,13 @@ impl Torture<'_> {
         tokio::time::sleep(moment).await;
         eprintln!("{kill:?} after {moment:.1?}, applied on {}", cluster.name(host));
         self.strike(kill, host, &client).await?;
-        let mut said = client.ended(APPLIED_WITHIN).await?;
+        let mut said = client.ended(APPLIED_TIMEOUT).await?;
         let mut runs = 1;
         while said.status != Some(0) {
-            ensure!(runs < MOST_RUNS, "not applied after {runs} runs: {said:?}");
+            ensure!(runs < MAX_RUNS, "not applied after {runs} runs: {said:?}");
             eprintln!("  run {runs}: status {:?}, {}", said.status, said.stderr.trim());
             host = (host + 1) % HOSTS;
-            cluster.until_whole(host, HOSTS).await?;
+            cluster.until_formed(host, HOSTS).await?;
             // The first repetition may meet a server that still applies the file. Later ones wait for its end, as a
             // person would who is told about it.
             if runs > 1 {
@@ -340,7 +340,7 @@ impl Torture<'_> {
         let client = self.striker.cluster.client(0)?;
         // The sampler also sees the QEMUs of other clusters on this machine.
         let mut deleted = BTreeSet::new();
-        until("an empty cluster", REMOVED_WITHIN, async || {
+        until("an empty cluster", REMOVED_TIMEOUT, async || {
             // If the round failed, a server may still create VMs.
             let open = client.open_operations().await?;
             ensure!(open.is_empty(), "{open:?}");

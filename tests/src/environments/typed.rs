@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
-use crate::lab::cluster::{HostedCluster, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 use crate::lab::hosts::Process;
 
 /// Runs a program with its output in two files of the directory that is its first argument. The log of a program on a
@@ -32,7 +32,7 @@ pub struct Said {
 
 impl Typed {
     /// Starts `plasmavmc` on a host, which asks the server there.
-    pub fn begin(cluster: &HostedCluster, host: usize, words: &[&str]) -> Result<Self> {
+    pub fn begin(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<Self> {
         let output = tempfile::tempdir_in(cluster.lab().directory())?;
         let program = cluster.programs().cli.display().to_string();
         let to = output.path().display().to_string();
@@ -40,7 +40,7 @@ impl Typed {
         arguments.extend_from_slice(words);
         Ok(Self {
             line: words.join(" "),
-            process: cluster.begin(host, Path::new("sh"), &arguments)?,
+            process: cluster.spawn_program(host, Path::new("sh"), &arguments)?,
             output,
         })
     }
@@ -48,7 +48,7 @@ impl Typed {
     /// Waits for the end.
     pub async fn ended(&self, within: Duration) -> Result<Said> {
         let what = format!("the end of {:?}", self.line);
-        let ended = until(&what, within, async || self.process.exit().ok_or("it runs")).await;
+        let ended = until(&what, within, async || self.process.exit_status().ok_or("it runs")).await;
         let ended = ended.with_context(|| self.output("stderr"))?;
         Ok(Said {
             status: ended.code(),
@@ -89,6 +89,6 @@ impl Said {
 }
 
 /// Runs `plasmavmc` on a host until it ends.
-pub async fn typed(cluster: &HostedCluster, host: usize, words: &[&str], within: Duration) -> Result<Said> {
+pub async fn typed(cluster: &NamespaceCluster, host: usize, words: &[&str], within: Duration) -> Result<Said> {
     Typed::begin(cluster, host, words)?.ended(within).await
 }

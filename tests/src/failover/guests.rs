@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskFormat, HaPolicy, RestartPolicy};
 
 use super::{Entry, Reader};
-use crate::lab::cluster::hosted::SHARED_POOL;
-use crate::lab::cluster::{HostedCluster, micro, pool_disk, until};
+use crate::lab::cluster::namespaced::SHARED_POOL;
+use crate::lab::cluster::{NamespaceCluster, micro, pool_disk, until};
 
 /// Long enough for a guest to boot under TCG on a busy machine.
-const COUNTS_WITHIN: Duration = Duration::from_secs(120);
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(120);
 const DISK_MB: u64 = 8;
 /// For tortures: each power cut and each kill counts as a crash.
 pub const KEEPS_RESTARTING: RestartPolicy = RestartPolicy {
@@ -41,7 +41,7 @@ pub fn writing(name: &str, what: &str, pool: &str, size_mb: u64) -> Result<Creat
 }
 
 /// Starts reading the disk of such a VM.
-pub fn read(cluster: &HostedCluster, name: &str) -> Result<Reader> {
+pub fn read(cluster: &NamespaceCluster, name: &str) -> Result<Reader> {
     let entries = std::fs::read_dir(cluster.shared_pool()?)?.flatten();
     let mut files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
     let is_it = |path: &PathBuf| path.file_stem().is_some_and(|stem| stem == name);
@@ -51,7 +51,7 @@ pub fn read(cluster: &HostedCluster, name: &str) -> Result<Reader> {
 
 /// Waits until the newest write meets a condition, and returns it.
 pub async fn until_counted(reader: &Reader, what: &str, wanted: impl Fn(&Entry) -> bool) -> Result<Entry> {
-    until(what, COUNTS_WITHIN, async || {
+    until(what, COUNTS_TIMEOUT, async || {
         let ledger = reader.ledger();
         match ledger.newest() {
             Some(entry) if wanted(entry) => Ok(entry.clone()),

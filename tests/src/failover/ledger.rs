@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 const SECTOR: usize = 512;
 /// The read interval: much shorter than the guest's write interval.
-const EVERY: Duration = Duration::from_millis(20);
+const INTERVAL: Duration = Duration::from_millis(20);
 
 /// One write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,7 +116,7 @@ fn read((stop, ledger): &(AtomicBool, Mutex<Ledger>), image: &PathBuf) {
         {
             ledger.lock().add(entry);
         }
-        std::thread::sleep(EVERY);
+        std::thread::sleep(INTERVAL);
     }
 }
 

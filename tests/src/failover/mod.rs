@@ -21,7 +21,7 @@ pub use sampler::{Double, Sampler, start_ticks, state_of};
 pub use strikes::{Striker, signal};
 pub use watched::watched;
 
-use crate::lab::cluster::{Client, HostedCluster, bare, until};
+use crate::lab::cluster::{Client, NamespaceCluster, bare, until};
 
 const ELECTED: Duration = Duration::from_secs(30);
 const LEASED: Duration = Duration::from_secs(30);
@@ -35,7 +35,7 @@ pub fn movable(name: &str) -> CreateVmRequest {
 
 /// Creates a leased VM on this host. The other hosts are drained during its placement, so that afterwards no rule binds
 /// it to this host.
-pub async fn leased_on(cluster: &HostedCluster, host: usize, request: CreateVmRequest) -> Result<Vm> {
+pub async fn leased_on(cluster: &NamespaceCluster, host: usize, request: CreateVmRequest) -> Result<Vm> {
     let hosts = cluster.lab().hosts().len();
     let client = cluster.client(host)?;
     let others = || (0..hosts).filter(|other| *other != host);
@@ -46,12 +46,12 @@ pub async fn leased_on(cluster: &HostedCluster, host: usize, request: CreateVmRe
     for other in others() {
         client.activate(&cluster.name(other)).await?;
     }
-    ensure!(cluster.host_called(&vm.host)? == host, "{vm:?}");
+    ensure!(cluster.host_index(&vm.host)? == host, "{vm:?}");
     Ok(vm)
 }
 
 /// The index of the host whose member leads the store, according to another host.
-pub async fn leader(cluster: &HostedCluster, asked: usize) -> Result<usize> {
+pub async fn leader(cluster: &NamespaceCluster, asked: usize) -> Result<usize> {
     let client = cluster.client(asked)?;
     let name = until("a leader", Duration::from_secs(30), async || {
         let status = client.status().await.map_err(|status| status.to_string())?;
@@ -61,12 +61,12 @@ pub async fn leader(cluster: &HostedCluster, asked: usize) -> Result<usize> {
         }
     })
     .await?;
-    cluster.host_called(&name)
+    cluster.host_index(&name)
 }
 
 /// Makes the wanted member of three the leader: pauses the other two until it has started an election alone, so that
 /// its vote request is the first one after that.
-pub async fn until_leads(cluster: &HostedCluster, wanted: usize) -> Result<()> {
+pub async fn until_leads(cluster: &NamespaceCluster, wanted: usize) -> Result<()> {
     let client = cluster.client(wanted)?;
     for _ in 0..20 {
         let leads = leader(cluster, wanted).await?;
@@ -103,7 +103,7 @@ pub async fn until_leads(cluster: &HostedCluster, wanted: usize) -> Result<()> {
 /// Creates a VM and waits until it runs with a lease, so that it can be started elsewhere. If it names a kernel file,
 /// the other hosts report a moment later that they have it, too.
 pub async fn running_leased(client: &Client, request: CreateVmRequest) -> Result<Vm> {
-    let vm = client.running(request).await?;
+    let vm = client.create_running(request).await?;
     until_leased(client, &vm).await
 }
 
@@ -119,7 +119,7 @@ pub async fn until_leased(client: &Client, vm: &Vm) -> Result<Vm> {
 }
 
 /// Waits until a VM runs on another host, in an existing process.
-pub async fn until_elsewhere(cluster: &HostedCluster, asked: usize, vm: &Vm, within: Duration) -> Result<Vm> {
+pub async fn until_elsewhere(cluster: &NamespaceCluster, asked: usize, vm: &Vm, within: Duration) -> Result<Vm> {
     let client = cluster.client(asked)?;
     let began = Instant::now();
     until(&format!("{} to run elsewhere", vm.name), within, async || {

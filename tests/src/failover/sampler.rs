@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::lab::stacks::vm_of;
+use crate::lab::stacks::qemu_vm_id;
 
 /// The bit of SIGKILL in the signal masks of /proc.
 const SIGKILL_BIT: u64 = 1 << 8;
 /// The sampling interval.
-const EVERY: Duration = Duration::from_millis(20);
+const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Two processes of one VM that executed at the same time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,7 +140,7 @@ fn watch(shared: &Shared, below: &std::path::Path) {
         shared.slowest_ms.fetch_max(took, Ordering::Relaxed);
         shared.looks.fetch_add(1, Ordering::Relaxed);
         last = Instant::now();
-        std::thread::sleep(EVERY);
+        std::thread::sleep(INTERVAL);
     }
 }
 
@@ -156,7 +156,7 @@ fn look(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path) -> V
     for pid in pids {
         if let Some(vm) = known.get(&pid) {
             found.extend(vm.clone().map(|vm| (pid, vm)));
-        } else if let Some(vm) = vm_of(pid, below) {
+        } else if let Some(vm) = qemu_vm_id(pid, below) {
             known.insert(pid, Some(vm.clone()));
             found.push((pid, vm));
         }

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
 use super::leader;
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 
 /// What can happen to a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -84,7 +84,7 @@ impl Fault {
 
 /// Injects faults into a cluster.
 pub struct Striker<'a> {
-    pub cluster: &'a HostedCluster,
+    pub cluster: &'a NamespaceCluster,
     pub random: StdRng,
     pub tally: BTreeMap<Fault, u32>,
 }
@@ -139,7 +139,7 @@ impl Striker<'_> {
         back.shuffle(&mut self.random);
         for host in back {
             self.cluster.lab()[host].power_on()?;
-            self.cluster.serve(host, &[])?;
+            self.cluster.start_server(host, &[])?;
         }
         Ok(())
     }
@@ -154,9 +154,9 @@ impl Striker<'_> {
 
     async fn cut_one_way(&mut self, host: usize, held: Duration) -> Result<()> {
         if self.random.random_bool(0.5) {
-            self.cluster.lab().deafen(host)?;
+            self.cluster.lab().block_inbound(host)?;
         } else {
-            self.cluster.lab().mute(host)?;
+            self.cluster.lab().block_outbound(host)?;
         }
         Self::hold(held).await;
         Ok(self.cluster.lab().heal()?)
@@ -173,16 +173,16 @@ impl Striker<'_> {
     /// Kills programs of a host, and starts its server again.
     pub async fn kill(&self, host: usize, programs: &[&str], held: Duration) -> Result<()> {
         for program in programs {
-            for pid in self.cluster.programs_of(host, program) {
+            for pid in self.cluster.program_pids(host, program) {
                 signal(pid, Signal::KILL)?;
             }
         }
         Self::hold(held).await;
-        self.cluster.serve(host, &[])
+        self.cluster.start_server(host, &[])
     }
 
     async fn kill_guard(&self, host: usize, held: Duration) -> Result<()> {
-        for pid in self.cluster.programs_of(host, "plasmavmc-guard") {
+        for pid in self.cluster.program_pids(host, "plasmavmc-guard") {
             signal(pid, Signal::KILL)?;
         }
         Self::hold(held).await;
@@ -190,7 +190,7 @@ impl Striker<'_> {
     }
 
     async fn stop(&self, host: usize, held: Duration) -> Result<()> {
-        let pids = self.cluster.programs_of(host, "plasmavmc-server");
+        let pids = self.cluster.program_pids(host, "plasmavmc-server");
         for pid in &pids {
             signal(*pid, Signal::STOP)?;
         }

@@ -15,11 +15,11 @@ use serde::Serialize;
 use super::guests::{counting, read, until_counted};
 use super::strikes::{Fault, Striker};
 use super::{Entry, Reader, Sampler, movable, running_leased};
-use crate::lab::cluster::{Client, HostedCluster, until};
-use crate::lab::hosts::DiskPlan;
+use crate::lab::cluster::{Client, NamespaceCluster, until};
+use crate::lab::hosts::HostDiskKind;
 
 /// The promised limit: everything runs again this long after a fault is repaired.
-const CONVERGE_WITHIN: Duration = Duration::from_secs(30);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the test waits, to distinguish slow from never.
 const PATIENCE: Duration = Duration::from_secs(180);
 const DISK_MIB: u32 = 256;
@@ -112,11 +112,11 @@ impl Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = HostedCluster::build_with_pool(options.hosts, DiskPlan::Limited { mib: DISK_MIB })?;
+    let cluster = NamespaceCluster::build_with_pool(options.hosts, HostDiskKind::Limited { mib: DISK_MIB })?;
     let sampler = Sampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;
-        cluster.until_shared().await?;
+        cluster.until_pool_shared().await?;
         rage(&cluster, options, &sampler).await
     })?;
     let doubles = sampler.doubles();
@@ -131,7 +131,7 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 /// Creates VMs without guests, and guests that count.
-async fn populate(cluster: &HostedCluster, options: &Options) -> Result<Vec<Witness>> {
+async fn populate(cluster: &NamespaceCluster, options: &Options) -> Result<Vec<Witness>> {
     let client = cluster.client(0)?;
     for number in options.guests..options.vms {
         running_leased(&client, movable(&format!("vm-{number}"))).await?;
@@ -144,7 +144,7 @@ async fn populate(cluster: &HostedCluster, options: &Options) -> Result<Vec<Witn
     Ok(witnesses)
 }
 
-async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
+async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
     let mut witnesses = populate(cluster, options).await?;
     let mut report = Report::default();
     let mut striker = Striker {
@@ -177,7 +177,7 @@ async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> 
             }
         };
         converged.push(took.as_secs_f64());
-        report.late += u32::from(took > CONVERGE_WITHIN);
+        report.late += u32::from(took > CONVERGE_TIMEOUT);
         for witness in &mut witnesses {
             let is_same = before.get(&witness.vm).map(place) == after.get(&witness.vm).map(place);
             report.guest_faults.extend(witness.goes_on(fault, is_same).await.err());
@@ -214,7 +214,7 @@ struct Witness {
 }
 
 impl Witness {
-    async fn of(cluster: &HostedCluster, vm: Vm) -> Result<Self> {
+    async fn of(cluster: &NamespaceCluster, vm: Vm) -> Result<Self> {
         let reader = read(cluster, &vm.name)?;
         let before = until_counted(&reader, &format!("{} to count", vm.name), |_| true).await?;
         let (vm, name) = (vm.id, vm.name);
@@ -250,14 +250,14 @@ pub type Seen = BTreeMap<String, Vm>;
 /// Waits until the first hosts all report the same running VMs, and these processes really run, because stored states
 /// may be outdated. Also returns how long it took.
 pub async fn until_all_run(
-    cluster: &HostedCluster,
+    cluster: &NamespaceCluster,
     hosts: usize,
     sampler: &Sampler,
     vms: usize,
 ) -> Result<(Seen, Duration)> {
     let began = Instant::now();
     let clients: Vec<Client> = (0..hosts)
-        .map(|host| cluster.client_within(host, Duration::from_secs(5)))
+        .map(|host| cluster.client_with_timeout(host, Duration::from_secs(5)))
         .collect::<Result<_>>()?;
     let seen = until("all VMs to run", PATIENCE, async || {
         let seen = all_run(&clients, vms).await?;

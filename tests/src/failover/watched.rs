@@ -5,14 +5,14 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 
 use super::Sampler;
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 
 /// Forms the cluster and runs the test in it. `last` is passed to the last member. Panics if the test fails, or if a VM
 /// ran twice, even if the test succeeds.
 pub fn watched<F: Future<Output = Result<()>>>(
-    cluster: Result<HostedCluster>,
+    cluster: Result<NamespaceCluster>,
     last: &[&str],
-    test: impl FnOnce(Arc<HostedCluster>, Arc<Sampler>) -> F + Send,
+    test: impl FnOnce(Arc<NamespaceCluster>, Arc<Sampler>) -> F + Send,
 ) {
     let run = || {
         let cluster = Arc::new(cluster?);

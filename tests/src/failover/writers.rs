@@ -10,7 +10,7 @@ use plasmavmc_proto::api::{BackingImage, CreateVmRequest, Disk, DiskLocation, Up
 use prost::Message;
 use tokio::task::JoinSet;
 
-use crate::lab::cluster::{Client, HostedCluster, bare, until};
+use crate::lab::cluster::{Client, NamespaceCluster, bare, until};
 
 /// How long a dead server may delay a writer.
 const CALL: Duration = Duration::from_secs(5);
@@ -29,12 +29,12 @@ pub struct Writers {
 
 impl Writers {
     /// Each client repeatedly changes its own stopped VM, through one server after the other.
-    pub async fn start(cluster: &HostedCluster, count: usize) -> Result<Self> {
+    pub async fn start(cluster: &NamespaceCluster, count: usize) -> Result<Self> {
         let written = Arc::new(AtomicU64::new(0));
         let mut tasks = JoinSet::new();
         for number in 0..count {
             let hosts = 0..cluster.lab().hosts().len();
-            let clients = hosts.map(|host| cluster.client_within(host, CALL));
+            let clients = hosts.map(|host| cluster.client_with_timeout(host, CALL));
             let clients = clients.collect::<Result<Vec<_>>>()?;
             let wanted = large(&format!("writer-{number}"));
             let spec = VmSpec::decode(wanted.encode_to_vec().as_slice()).context("a request as a specification")?;

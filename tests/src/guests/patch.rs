@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
-use crate::lab::cluster::{HostedCluster, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 use crate::lab::machine::debian_disk;
 
 const IMAGE: &str = "debian-12";
 const PREPARE: &str = include_str!("patch.sh");
-const DONE_WITHIN: Duration = Duration::from_secs(300);
+const DONE_TIMEOUT: Duration = Duration::from_secs(300);
 /// All guests boot at the same time, under TCG, and cloud-init runs in each.
-const BOOT_WITHIN: Duration = Duration::from_secs(3600);
-const PATCHED_WITHIN: Duration = Duration::from_secs(3600);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(3600);
+const PATCHED_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -45,14 +45,14 @@ impl Report {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
-    let cluster = HostedCluster::build(1)?;
+    let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
-        cluster.found().await?;
+        cluster.init().await?;
         patch(&cluster, options.vms.into()).await
     })
 }
 
-async fn patch(cluster: &HostedCluster, count: usize) -> Result<Report> {
+async fn patch(cluster: &NamespaceCluster, count: usize) -> Result<Report> {
     let begun = Instant::now();
     boot(cluster, count).await?;
     let before: BTreeSet<u32> = cluster.qemus(0).into_iter().collect();
@@ -64,11 +64,11 @@ async fn patch(cluster: &HostedCluster, count: usize) -> Result<Report> {
         !is_done && said.contains("halted at guest-3"),
         "the first run did not halt"
     );
-    let (is_done, said) = typed(cluster, &["patch"], PATCHED_WITHIN).await?;
+    let (is_done, said) = typed(cluster, &["patch"], PATCHED_TIMEOUT).await?;
     eprintln!("{said}");
     ensure!(is_done, "the second run failed");
     // Without notes, the last lines are one for each guest.
-    let (_, said) = typed(cluster, &["patch", "--quiet"], PATCHED_WITHIN).await?;
+    let (_, said) = typed(cluster, &["patch", "--quiet"], PATCHED_TIMEOUT).await?;
     eprintln!("{said}");
 
     let last = said.lines().rev().take(count);
@@ -84,13 +84,13 @@ async fn patch(cluster: &HostedCluster, count: usize) -> Result<Report> {
 }
 
 /// Starts the guests, and waits until cloud-init has prepared all of them.
-async fn boot(cluster: &HostedCluster, count: usize) -> Result<()> {
+async fn boot(cluster: &NamespaceCluster, count: usize) -> Result<()> {
     let disk = debian_disk()?.display().to_string();
     let file = cluster.lab().directory().join("user-data");
     std::fs::write(&file, format!("#!/bin/sh\n{PREPARE}"))?;
     let file = file.display().to_string();
     let import = ["image", "import", &disk, "--replace", "--name", IMAGE];
-    let (is_done, said) = typed(cluster, &import, DONE_WITHIN).await?;
+    let (is_done, said) = typed(cluster, &import, DONE_TIMEOUT).await?;
     ensure!(is_done, "importing the image: {said}");
     let names: Vec<String> = (1..=count).map(|number| format!("guest-{number}")).collect();
     for name in &names {
@@ -105,13 +105,13 @@ async fn boot(cluster: &HostedCluster, count: usize) -> Result<()> {
             "--user-data",
             &file,
         ];
-        let (is_done, said) = typed(cluster, &create, DONE_WITHIN).await?;
+        let (is_done, said) = typed(cluster, &create, DONE_TIMEOUT).await?;
         ensure!(is_done, "creating {name}: {said}");
     }
     let client = cluster.client(0)?;
     for name in &names {
         let what = format!("cloud-init to finish in {name}");
-        let vm = client.until_vm(name, &what, BOOT_WITHIN, |vm| vm.cloud_init.is_some());
+        let vm = client.until_vm(name, &what, BOOT_TIMEOUT, |vm| vm.cloud_init.is_some());
         let errors = vm.await?.cloud_init.unwrap_or_default().errors;
         ensure!(errors.is_empty(), "cloud-init in {name}: {errors:?}");
     }
@@ -119,9 +119,9 @@ async fn boot(cluster: &HostedCluster, count: usize) -> Result<()> {
 }
 
 /// Patches all guests, and kills the only server during the first update.
-async fn patch_without_server(cluster: &HostedCluster) -> Result<(bool, String)> {
-    let process = cluster.begin(0, &cluster.programs().cli, &["patch"])?;
-    until("the first update to begin", PATCHED_WITHIN, async || {
+async fn patch_without_server(cluster: &NamespaceCluster) -> Result<(bool, String)> {
+    let process = cluster.spawn_program(0, &cluster.programs().cli, &["patch"])?;
+    until("the first update to begin", PATCHED_TIMEOUT, async || {
         let said = process.log_tail(40);
         match said.contains("installing updates") {
             true => Ok(()),
@@ -130,14 +130,14 @@ async fn patch_without_server(cluster: &HostedCluster) -> Result<(bool, String)>
     })
     .await?;
     cluster.server(0).context("a server")?.kill();
-    cluster.serve(0, &[])?;
-    let status = until("the end of the first run", PATCHED_WITHIN, async || {
-        process.exit().ok_or("it runs")
+    cluster.start_server(0, &[])?;
+    let status = until("the end of the first run", PATCHED_TIMEOUT, async || {
+        process.exit_status().ok_or("it runs")
     })
     .await?;
     Ok((status.success(), process.log_tail(40)))
 }
 
-async fn typed(cluster: &HostedCluster, words: &[&str], within: Duration) -> Result<(bool, String)> {
-    cluster.runs(0, &cluster.programs().cli, words, within).await
+async fn typed(cluster: &NamespaceCluster, words: &[&str], within: Duration) -> Result<(bool, String)> {
+    cluster.run_program(0, &cluster.programs().cli, words, within).await
 }

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::lab::figures::millis;
+use crate::lab::stats::millis;
 
 pub const MEMORY_MB: u64 = 64;
 
-const READY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Its directories are mounted over the host's. Debian's daemon requires its users to exist, even if it is configured
 /// to use others. The second argument has more settings, and the third one more arguments.
-pub const SCRIPT: &str = r#"
+pub const DAEMON_SCRIPT: &str = r#"
 set -e
 cd "$1"
 mkdir -p lv/etc lv/lib lv/log lv/cache
@@ -51,7 +51,16 @@ pub struct Libvirt {
 impl Libvirt {
     pub async fn start(directory: &Path, image: &Path) -> Result<Self> {
         let mut daemon = Command::new("unshare")
-            .args(["--mount", "--propagation", "private", "--", "sh", "-c", SCRIPT, "sh"])
+            .args([
+                "--mount",
+                "--propagation",
+                "private",
+                "--",
+                "sh",
+                "-c",
+                DAEMON_SCRIPT,
+                "sh",
+            ])
             .arg(directory)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -59,7 +68,7 @@ impl Libvirt {
             .context("starting libvirt: `cargo xtask setup --bench` installs it")?;
         let stdout = daemon.stdout.take().context("its output")?;
         let domain = directory.join("domain.xml");
-        std::fs::write(&domain, description(image))?;
+        std::fs::write(&domain, domain_xml(image))?;
         let peer = Self {
             daemon,
             domain: domain.to_string_lossy().into_owned(),
@@ -67,7 +76,7 @@ impl Libvirt {
         let mut line = String::new();
         std::io::BufReader::new(stdout).read_line(&mut line)?;
         ensure!(line == "ready\n", "libvirt's namespace was not made");
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + READY_TIMEOUT;
         while peer.virsh(&["version"]).is_err() {
             let log = || std::fs::read_to_string(directory.join("lv/log/daemon")).unwrap_or_default();
             ensure!(Instant::now() < deadline, "libvirt does not answer: {}", log());
@@ -82,17 +91,17 @@ impl Libvirt {
             .args(["--quiet", "--connect", "qemu:///system"])
             .args(arguments)
             .output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "virsh {arguments:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "virsh {arguments:?}: {stderr}");
         Ok(())
     }
 
     /// The same, with a guest that executes.
-    pub async fn running_round(&self) -> Result<(f64, f64)> {
-        self.round_of(&["create", &self.domain])
+    pub async fn time_start_stop(&self) -> Result<(f64, f64)> {
+        self.time_create_destroy(&["create", &self.domain])
     }
 
-    fn round_of(&self, create: &[&str]) -> Result<(f64, f64)> {
+    fn time_create_destroy(&self, create: &[&str]) -> Result<(f64, f64)> {
         let begun = Instant::now();
         self.virsh(create)?;
         let start = millis(begun.elapsed());
@@ -112,7 +121,7 @@ impl Drop for Libvirt {
 }
 
 /// The libvirt XML with the same devices as our VM.
-fn description(image: &Path) -> String {
+fn domain_xml(image: &Path) -> String {
     format!(
         "<domain type='qemu'><name>bench</name><memory unit='MiB'>{MEMORY_MB}</memory><vcpu>1</vcpu>\
          <os><type arch='x86_64' machine='q35'>hvm</type></os><features><acpi/></features><devices>\

@@ -1,13 +1,13 @@
 //! The lab: every test, torture and benchmark gets its hosts and clusters here.
 
 pub mod cluster;
-pub mod figures;
 pub mod history;
 pub mod hosts;
 pub mod libvirt;
 pub mod machine;
 pub mod prose;
-pub mod site;
+pub mod sandbox;
 pub mod stacks;
+pub mod stats;
 pub mod store;
 pub mod trace;

@@ -17,7 +17,7 @@ const MAX_QEMUS: usize = 6;
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// Adds the directory of a lab or a site of this process.
-pub fn watch(directory: &Path) {
+pub fn register_directory(directory: &Path) {
     static HOOKS: Once = Once::new();
     let mut directories = DIRECTORIES.lock();
     directories.retain(|known| known.exists());
@@ -50,7 +50,9 @@ pub fn print() {
 fn stacks_in(directory: &Path) -> String {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let mut qemus: Vec<(u32, String)> = pids.filter_map(|pid| Some((pid, vm_of(pid, directory)?))).collect();
+    let mut qemus: Vec<(u32, String)> = pids
+        .filter_map(|pid| Some((pid, qemu_vm_id(pid, directory)?)))
+        .collect();
     // A main loop that is not waiting for events is the most suspicious.
     qemus.sort_by_cached_key(|(pid, _)| {
         std::fs::read_to_string(format!("/proc/{pid}/wchan")).is_ok_and(|function| function.contains("poll"))
@@ -69,7 +71,7 @@ fn stacks_in(directory: &Path) -> String {
 }
 
 /// The id of the VM, if this process is a QEMU that runs below the directory.
-pub(crate) fn vm_of(pid: u32, below: &Path) -> Option<String> {
+pub(crate) fn qemu_vm_id(pid: u32, below: &Path) -> Option<String> {
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     if !name.starts_with("qemu-system") {
         return None;
@@ -89,11 +91,11 @@ mod tests {
     use std::process::Stdio;
 
     use super::*;
-    use crate::lab::site::Site;
+    use crate::lab::sandbox::Sandbox;
 
     #[test]
     fn the_stacks_are_those_of_the_qemus_of_this_test() {
-        let (site, other) = (Site::new().unwrap(), Site::new().unwrap());
+        let (site, other) = (Sandbox::new().unwrap(), Sandbox::new().unwrap());
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-nodefaults", "-display", "none", "-machine", "none", "-qmp", "stdio"]);
         qemu.current_dir(site.directory())

@@ -13,14 +13,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
 
-const ATTACH: Duration = Duration::from_secs(10);
-const CALLS: &str = "trace=fsync,fdatasync,write,writev,pwrite64,pwritev,pwritev2,sendto,sendmsg";
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+const SYSCALL_FILTER: &str = "trace=fsync,fdatasync,write,writev,pwrite64,pwritev,pwritev2,sendto,sendmsg";
 
 /// Seconds on the system clock.
-pub type Clock = f64;
+pub type UnixSeconds = f64;
 
 /// The current time on the clock of the traces.
-pub fn now() -> Clock {
+pub fn now() -> UnixSeconds {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
@@ -35,8 +35,8 @@ pub struct SystemCall {
     pub target: String,
     /// The other arguments, as strace prints them.
     pub arguments: String,
-    pub began: Clock,
-    pub returned: Clock,
+    pub began: UnixSeconds,
+    pub returned: UnixSeconds,
     pub succeeded: bool,
 }
 
@@ -57,7 +57,7 @@ impl Tracer {
     /// Attaches to all threads of a process.
     pub fn attach(pid: u32, file: &Path) -> anyhow::Result<Self> {
         let mut strace = Command::new("strace")
-            .args(["-f", "-ttt", "-T", "-yy", "-s", "4096", "-e", CALLS])
+            .args(["-f", "-ttt", "-T", "-yy", "-s", "4096", "-e", SYSCALL_FILTER])
             .args(["-p", &pid.to_string(), "-o"])
             .arg(file)
             .stderr(Stdio::piped())
@@ -76,7 +76,9 @@ impl Tracer {
             }
         };
         std::thread::Builder::new().name("strace".to_owned()).spawn(listen)?;
-        let line = receiver.recv_timeout(ATTACH).context("strace did not attach in time")?;
+        let line = receiver
+            .recv_timeout(ATTACH_TIMEOUT)
+            .context("strace did not attach in time")?;
         anyhow::ensure!(line.contains("attached"), "strace: {line}");
         Ok(tracer)
     }
@@ -106,7 +108,7 @@ impl Drop for Tracer {
 /// The calls of a trace, in the order of their return.
 fn parse(trace: &str) -> Vec<SystemCall> {
     let mut calls = Vec::new();
-    let mut begun: HashMap<&str, (Clock, &str)> = HashMap::new();
+    let mut begun: HashMap<&str, (UnixSeconds, &str)> = HashMap::new();
     for line in trace.lines() {
         let Some((thread, rest)) = line.split_once(' ') else {
             continue;
@@ -114,16 +116,18 @@ fn parse(trace: &str) -> Vec<SystemCall> {
         let Some((time, text)) = rest.trim_start().split_once(' ') else {
             continue;
         };
-        let Ok(time) = time.parse::<Clock>() else { continue };
+        let Ok(time) = time.parse::<UnixSeconds>() else {
+            continue;
+        };
         if let Some(start) = text.strip_suffix(" <unfinished ...>") {
             begun.insert(thread, (time, start));
         } else if let Some(resumed) = text.strip_prefix("<... ") {
             let tail = resumed.split_once(" resumed>").map(|(_, tail)| tail);
             if let (Some((began, start)), Some(tail)) = (begun.remove(thread), tail) {
-                calls.extend(call(&format!("{start}{tail}"), began, Some(time)));
+                calls.extend(parse_call(&format!("{start}{tail}"), began, Some(time)));
             }
         } else {
-            calls.extend(call(text, time, None));
+            calls.extend(parse_call(text, time, None));
         }
     }
     calls.sort_by(|one, other| one.returned.total_cmp(&other.returned));
@@ -131,7 +135,7 @@ fn parse(trace: &str) -> Vec<SystemCall> {
 }
 
 /// `name(fd<target>, arguments) = result <seconds>`
-fn call(text: &str, began: Clock, resumed: Option<Clock>) -> Option<SystemCall> {
+fn parse_call(text: &str, began: UnixSeconds, resumed: Option<UnixSeconds>) -> Option<SystemCall> {
     let (name, rest) = text.split_once('(')?;
     // The data may contain anything, so the result is the part after the last " = ".
     let (arguments, result) = rest.rsplit_once(" = ")?;
@@ -140,7 +144,7 @@ fn call(text: &str, began: Clock, resumed: Option<Clock>) -> Option<SystemCall> 
     // The target of a socket contains "->", so its end is the ">" before the next argument or at the end.
     let end = target.find(">, ").or_else(|| target.strip_suffix('>').map(str::len))?;
     let took = result.rsplit_once('<').and_then(|(_, took)| took.strip_suffix('>'));
-    let took: Clock = took.and_then(|took| took.parse().ok()).unwrap_or(0.0);
+    let took: UnixSeconds = took.and_then(|took| took.parse().ok()).unwrap_or(0.0);
     Some(SystemCall {
         name: name.to_owned(),
         target: target[..end].to_owned(),

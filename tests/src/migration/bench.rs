@@ -14,11 +14,11 @@ use serde::Serialize;
 use super::guest::longest_gap;
 use super::torture::Spread;
 use super::{HOSTS, SETTLES, begin, form};
-use crate::lab::cluster::{HostedCluster, card_in, micro, until};
+use crate::lab::cluster::{NamespaceCluster, micro, private_nic, until};
 use crate::lab::libvirt;
 
 const MEMORY_MB: u64 = 512;
-const PROBE_EVERY: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const OURS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const THEIRS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
 /// Puts the card of a host into a bridge.
@@ -44,7 +44,7 @@ pub struct Report {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
-    let cluster = HostedCluster::build_for_migrations(HOSTS)?;
+    let cluster = NamespaceCluster::build_for_migrations(HOSTS)?;
     cluster.run(async || {
         for host in 0..HOSTS {
             run_on(&cluster, host, "sh", &["-ec", BRIDGE]).await?;
@@ -52,25 +52,25 @@ pub fn run(options: &Options) -> Result<Report> {
         form(&cluster).await?;
         let client = cluster.client(0)?;
         let mut request = micro("ours", &format!("micro.ip={OURS}/24"))?;
-        (request.memory_mb, request.nics) = (MEMORY_MB, vec![card_in("lan", "")]);
-        let vm = client.running(request).await?;
-        let first = cluster.host_called(&vm.host)?;
+        (request.memory_mb, request.nics) = (MEMORY_MB, vec![private_nic("lan", "")]);
+        let vm = client.create_running(request).await?;
+        let first = cluster.host_index(&vm.host)?;
         start_theirs(&cluster, first).await?;
         for address in [OURS, THEIRS] {
-            longest_gap(address, PROBE_EVERY * 20, async { Ok(()) }).await?;
+            longest_gap(address, PROBE_INTERVAL * 20, async { Ok(()) }).await?;
         }
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for from in (first..).take(options.rounds.into()).map(|round| round % HOSTS) {
             let to = (from + 1) % HOSTS;
             let migrates = async {
                 let operation = begin(&client, &vm.id, cluster.name(to), 0).await?;
-                client.until_ended(&operation.id, SETTLES).await
+                client.until_finished(&operation.id, SETTLES).await
             };
-            let (ended, pause) = longest_gap(OURS, PROBE_EVERY, migrates).await?;
+            let (ended, pause) = longest_gap(OURS, PROBE_INTERVAL, migrates).await?;
             ensure!(ended.state() == State::Done, "{ended:?}");
             let (daemon, memory) = (uri(&cluster, to), format!("tcp://{}", cluster.lab()[to].address()));
             let words = ["migrate", "--live", "theirs", &daemon, &memory];
-            let ((), their_pause) = longest_gap(THEIRS, PROBE_EVERY, virsh(&cluster, from, &words)).await?;
+            let ((), their_pause) = longest_gap(THEIRS, PROBE_INTERVAL, virsh(&cluster, from, &words)).await?;
             eprintln!("ours {pause:.0?}, libvirt {their_pause:.0?}");
             ours.push(pause.as_millis());
             theirs.push(their_pause.as_millis());
@@ -87,21 +87,21 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 /// Starts libvirt on all hosts, and its guest on one. They end with the hosts.
-async fn start_theirs(cluster: &HostedCluster, first: usize) -> Result<()> {
+async fn start_theirs(cluster: &NamespaceCluster, first: usize) -> Result<()> {
     for host in 0..HOSTS {
         let directory = cluster.lab().directory().join(format!("libvirt-{host}"));
         std::fs::create_dir(&directory)?;
         // libvirt does not migrate between hosts with the same name or id. It looks up its name while the guest pauses.
         let (name, address) = (cluster.name(host), cluster.lab()[host].address());
         let named = format!("hostname {name}; echo {address} {name} >$1/hosts; mount --bind $1/hosts /etc/hosts");
-        let script = format!("{named}\n{}", libvirt::SCRIPT);
+        let script = format!("{named}\n{}", libvirt::DAEMON_SCRIPT);
         let id = format!("host_uuid = \"00000000-0000-4000-8000-00000000000{host}\"");
         let settings = format!("listen_tcp = 1\nauth_tcp = \"none\"\n{id}");
         let directory = directory.to_string_lossy();
         let words = [
             "--mount", "--uts", "sh", "-c", &script, "sh", &directory, &settings, "--listen",
         ];
-        cluster.begin(host, Path::new("unshare"), &words)?;
+        cluster.spawn_program(host, Path::new("unshare"), &words)?;
         until("libvirt", SETTLES, async || virsh(cluster, host, &["version"]).await).await?;
     }
     let boot = micro("theirs", &format!("micro.ip={THEIRS}/24"))?.direct_boot;
@@ -127,11 +127,11 @@ fn description(
     )
 }
 
-fn uri(cluster: &HostedCluster, host: usize) -> String {
+fn uri(cluster: &NamespaceCluster, host: usize) -> String {
     format!("qemu+tcp://{}/system", cluster.lab()[host].address())
 }
 
-async fn virsh(cluster: &HostedCluster, host: usize, words: &[&str]) -> Result<()> {
+async fn virsh(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<()> {
     let uri = uri(cluster, host);
     run_on(
         cluster,
@@ -142,8 +142,8 @@ async fn virsh(cluster: &HostedCluster, host: usize, words: &[&str]) -> Result<(
     .await
 }
 
-async fn run_on(cluster: &HostedCluster, host: usize, program: &str, words: &[&str]) -> Result<()> {
-    let (is_done, said) = cluster.runs(host, Path::new(program), words, SETTLES).await?;
+async fn run_on(cluster: &NamespaceCluster, host: usize, program: &str, words: &[&str]) -> Result<()> {
+    let (is_done, said) = cluster.run_program(host, Path::new(program), words, SETTLES).await?;
     ensure!(is_done, "{program} {words:?}: {said}");
     Ok(())
 }

@@ -11,10 +11,10 @@ use serde::Serialize;
 use super::guest::longest_gap;
 use super::torture::Spread;
 use super::{Disks, Guest, HOSTS, form};
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 
 /// Less often than for one guest: all of them share the processors of this machine.
-const PROBE_EVERY: Duration = Duration::from_millis(25);
+const PROBE_INTERVAL: Duration = Duration::from_millis(25);
 /// The guests of three hosts want many times the processors of this machine. The servers would lose their leases.
 const SERVERS_NICE: i32 = -15;
 const MEMORY_MB: u64 = 256;
@@ -41,7 +41,7 @@ pub struct Report {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
-    let cluster = HostedCluster::build_for_migrations(HOSTS)?;
+    let cluster = NamespaceCluster::build_for_migrations(HOSTS)?;
     cluster.run(async || {
         form(&cluster).await?;
         for server in (0..HOSTS).filter_map(|host| cluster.server(host)) {
@@ -52,7 +52,7 @@ pub fn run(options: &Options) -> Result<Report> {
         let before = gaps(&guests, watches).await?;
         let began = Instant::now();
         let words = ["host", "drain", &cluster.name(0)];
-        let drains = cluster.runs(1, &cluster.programs().cli, &words, Duration::from_secs(1800));
+        let drains = cluster.run_program(1, &cluster.programs().cli, &words, Duration::from_secs(1800));
         let drains = drains.map(|ran| ran.map_err(|error| error.to_string())).shared();
         let during = gaps(&guests, drains.clone().map(drop)).await?;
         let drain_s = began.elapsed().as_secs_f64();
@@ -78,7 +78,7 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 /// Starts the guests on the first host.
-async fn populate(cluster: &HostedCluster, count: u8) -> Result<Vec<Guest>> {
+async fn populate(cluster: &NamespaceCluster, count: u8) -> Result<Vec<Guest>> {
     let client = cluster.client(0)?;
     for other in 1..HOSTS {
         client.drain(&cluster.name(other)).await?;
@@ -120,7 +120,7 @@ async fn gaps(guests: &[Guest], during: impl Future<Output = ()>) -> Result<Vec<
     let during = during.shared();
     let each = guests
         .iter()
-        .map(|guest| longest_gap(guest.address, PROBE_EVERY, during.clone().map(Ok)));
+        .map(|guest| longest_gap(guest.address, PROBE_INTERVAL, during.clone().map(Ok)));
     let gaps = try_join_all(each).await?;
     Ok(gaps.into_iter().map(|((), gap)| gap.as_millis()).collect())
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::{HOSTS, SETTLES, begin, qemus_of};
 use crate::failover::{leader, signal};
-use crate::lab::cluster::{HostedCluster, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 use crate::operations::ENV;
 
 /// Lets the memory of a micro guest take about two seconds, so that a random time meets it.
@@ -109,15 +109,15 @@ impl Case {
     }
 
     /// Begins the migration, strikes, and repairs. Afterwards all hosts are on and serve.
-    pub async fn play(&self, cluster: &HostedCluster, vm: &str, (from, to): (usize, usize)) -> Result<Operation> {
+    pub async fn play(&self, cluster: &NamespaceCluster, vm: &str, (from, to): (usize, usize)) -> Result<Operation> {
         let host = |side| if side == Side::Source { from } else { to };
         let third = (0..HOSTS)
             .find(|host| ![from, to].contains(host))
             .context("a third host")?;
         if let Some((name, side)) = self.step {
             cluster.server(host(side)).context("a server")?.kill();
-            cluster.serve_with(host(side), &[], &[(ENV, name)])?;
-            cluster.until_whole(host(side), HOSTS).await?;
+            cluster.start_server_with_env(host(side), &[], &[(ENV, name)])?;
+            cluster.until_formed(host(side), HOSTS).await?;
         }
         let (client, leads) = (cluster.client(third)?, leader(cluster, third).await?);
         let bandwidth_mb = if self.step.is_some() { 0 } else { SLOW_MB };
@@ -128,7 +128,11 @@ impl Case {
             Some((name, side)) => {
                 let server = cluster.server(host(side)).context("a server")?;
                 until(&format!("a server to die at {name}"), SETTLES, async || {
-                    ensure!(server.exit().is_some(), "{:?}", client.operation(&operation.id).await);
+                    ensure!(
+                        server.exit_status().is_some(),
+                        "{:?}",
+                        client.operation(&operation.id).await
+                    );
                     Ok(())
                 })
                 .await?;
@@ -149,7 +153,7 @@ impl Case {
             }
             Fault::ServerKilled => cluster.server(victim).context("a server")?.kill(),
             Fault::LeaderKilled => cluster.server(leads).context("a server")?.kill(),
-            Fault::GuardKilled => kill(cluster.programs_of(victim, "plasmavmc-guard"))?,
+            Fault::GuardKilled => kill(cluster.program_pids(victim, "plasmavmc-guard"))?,
             Fault::QemuKilled => kill(qemus_of(cluster, victim, vm))?,
             Fault::LinkCut => cluster.lab().partition(&[&[from], &[to]])?,
             Fault::CutOff => cluster.lab().partition(&[&[victim], &[third, from + to - victim]])?,
@@ -158,10 +162,10 @@ impl Case {
         self.repair(cluster).await.map(|()| operation)
     }
 
-    async fn repair(&self, cluster: &HostedCluster) -> Result<()> {
+    async fn repair(&self, cluster: &NamespaceCluster) -> Result<()> {
         for host in (0..HOSTS).filter(|host| cluster.lab()[*host].has_power()) {
-            if cluster.server(host).is_none_or(|server| server.exit().is_some()) {
-                cluster.serve(host, &[])?;
+            if cluster.server(host).is_none_or(|server| server.exit_status().is_some()) {
+                cluster.start_server(host, &[])?;
             }
         }
         let lasts = match self.fault {
@@ -175,7 +179,7 @@ impl Case {
             cluster.boot(host)?;
         }
         for host in 0..HOSTS {
-            cluster.until_whole(host, HOSTS).await?;
+            cluster.until_formed(host, HOSTS).await?;
         }
         // A host that has rebooted counts as alive for some seconds before it has a session again.
         try_join_all((0..HOSTS).map(|host| cluster.until_heartbeats(host, host))).await?;

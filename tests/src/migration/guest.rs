@@ -15,8 +15,8 @@ use tokio::time::{MissedTickBehavior, timeout};
 
 use super::{HOSTS, SETTLES, qemus_of};
 use crate::failover::guests::{KEEPS_RESTARTING, writing};
-use crate::lab::cluster::hosted::SHARED_POOL;
-use crate::lab::cluster::{HostedCluster, card_in, until};
+use crate::lab::cluster::namespaced::SHARED_POOL;
+use crate::lab::cluster::{NamespaceCluster, private_nic, until};
 use crate::replicas::{Journal, is_protected};
 
 const SHELL_PORT: u16 = 7;
@@ -51,7 +51,7 @@ pub struct Guest {
 }
 
 impl Guest {
-    pub async fn start(cluster: &HostedCluster, number: u8, disks: Disks, memory_mb: u64) -> Result<Self> {
+    pub async fn start(cluster: &NamespaceCluster, number: u8, disks: Disks, memory_mb: u64) -> Result<Self> {
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
         let listens = format!("mount -t devtmpfs dev /dev; nc -l -p {SHELL_PORT} -e /bin/sh & exec /init");
         let words = format!("journal micro.ip={address}/24 rdinit=/bin/sh -- -c \"{listens}\"");
@@ -62,10 +62,10 @@ impl Guest {
             .iter_mut()
             .for_each(|disk| disk.set_format(DiskFormat::Qcow2));
         request.set_ha(HaPolicy::Auto);
-        (request.memory_mb, request.nics) = (memory_mb, vec![card_in("lan", "")]);
-        request.copies = if disks == Disks::Replicated { 2 } else { 1 };
+        (request.memory_mb, request.nics) = (memory_mb, vec![private_nic("lan", "")]);
+        request.replicas = if disks == Disks::Replicated { 2 } else { 1 };
         request.restart = Some(KEEPS_RESTARTING);
-        let vm = cluster.client(0)?.running(request).await?;
+        let vm = cluster.client(0)?.create_running(request).await?;
         let journal = Journal::of(cluster, &vm.id);
         let mut guest = Self {
             shell: (connect(address).await?, 0),
@@ -101,7 +101,7 @@ impl Guest {
     }
 
     /// Waits until the guest writes, in the only QEMU of its VM, and is as well protected as its disks allow.
-    pub async fn settle(&mut self, cluster: &HostedCluster) -> Result<()> {
+    pub async fn settle(&mut self, cluster: &NamespaceCluster) -> Result<()> {
         self.journal.writes().await?;
         let client = cluster.client(0)?;
         self.vm = until("the VM to be in one place", SETTLES, async || {
@@ -114,7 +114,7 @@ impl Guest {
             ensure!(vm.state() == State::Running && is_protected, "{vm:?}");
             let hosts = (0..HOSTS).flat_map(|host| qemus_of(cluster, host, &vm.id).into_iter().map(move |_| host));
             let hosts: Vec<usize> = hosts.collect();
-            ensure!(hosts == [cluster.host_called(&vm.host)?], "QEMUs on {hosts:?}: {vm:?}");
+            ensure!(hosts == [cluster.host_index(&vm.host)?], "QEMUs on {hosts:?}: {vm:?}");
             Ok(vm)
         })
         .await?;
@@ -124,7 +124,7 @@ impl Guest {
     }
 
     /// Waits until no host has files of the VM that it does not need.
-    pub async fn until_nothing_is_left(&self, cluster: &HostedCluster) -> Result<()> {
+    pub async fn until_nothing_is_left(&self, cluster: &NamespaceCluster) -> Result<()> {
         let copies = match self.disks {
             Disks::Shared => 0,
             Disks::Local => 1,
@@ -133,7 +133,7 @@ impl Guest {
         until("surplus copies to be deleted", SETTLES, async || {
             let mut files = Vec::new();
             for host in 0..HOSTS {
-                let names = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+                let names = std::fs::read_dir(cluster.local_pool(host))?.flatten();
                 let names = names.map(|entry| entry.file_name().to_string_lossy().into_owned());
                 files.extend(names.filter(|name| name.contains(&self.vm.id) && !name.starts_with('.')));
             }

@@ -17,21 +17,21 @@ use plasmavmc_proto::api::{MigrateVmRequest, Operation};
 
 pub use guest::{Disks, Guest};
 
-use crate::lab::cluster::{Client, HostedCluster};
+use crate::lab::cluster::{Client, NamespaceCluster};
 
 pub const HOSTS: usize = 3;
 /// For a migration, and for the cluster to come to rest after a fault.
 pub const SETTLES: Duration = Duration::from_secs(120);
 
 /// Forms a cluster whose guests can be in the network of the hosts.
-pub async fn form(cluster: &HostedCluster) -> Result<()> {
+pub async fn form(cluster: &NamespaceCluster) -> Result<()> {
     for host in 0..HOSTS {
         let route = ["route", "add", "default", "via", "10.77.0.1"];
-        let (is_done, said) = cluster.runs(host, Path::new("ip"), &route, SETTLES).await?;
+        let (is_done, said) = cluster.run_program(host, Path::new("ip"), &route, SETTLES).await?;
         ensure!(is_done, "{said}");
     }
     cluster.form().await?;
-    cluster.until_shared().await
+    cluster.until_pool_shared().await
 }
 
 /// Begins a migration. `bandwidth_mb` 0: as fast as it goes.
@@ -46,7 +46,7 @@ pub async fn begin(client: &Client, vm: &str, host: String, bandwidth_mb: u64) -
 }
 
 /// The QEMUs of a VM on a host.
-pub fn qemus_of(cluster: &HostedCluster, host: usize, vm: &str) -> Vec<u32> {
+pub fn qemus_of(cluster: &NamespaceCluster, host: usize, vm: &str) -> Vec<u32> {
     let is_its = |pid: &u32| std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.ends_with(vm));
     cluster.qemus(host).into_iter().filter(is_its).collect()
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::faults::{Case, Fault, STEPS, Side};
 use super::guest::longest_gap;
 use super::{Disks, Guest, HOSTS, SETTLES, begin, form};
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -73,7 +73,7 @@ impl Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = HostedCluster::build_for_migrations(HOSTS)?;
+    let cluster = NamespaceCluster::build_for_migrations(HOSTS)?;
     let mut report = Report::default();
     let outcome = cluster.run(async || {
         form(&cluster).await?;
@@ -81,7 +81,7 @@ pub fn run(options: &Options) -> Result<Report> {
         for (number, disks) in (0..).zip(Disks::ALL) {
             let mut guest = Guest::start(&cluster, number, disks, options.memory_mb).await?;
             let played = play(&cluster, &mut guest, (options, number.into()), &mut report).await;
-            played.with_context(|| format!("{disks:?}: {}", cluster.last_words_of(60)))?;
+            played.with_context(|| format!("{disks:?}: {}", cluster.log_tails(60)))?;
             report.acked += guest.journal.said().acked;
             cluster.client(0)?.delete(&guest.vm.id, true).await?;
         }
@@ -94,7 +94,7 @@ pub fn run(options: &Options) -> Result<Report> {
 
 /// Plays the share of one guest.
 async fn play(
-    cluster: &HostedCluster,
+    cluster: &NamespaceCluster,
     guest: &mut Guest,
     (options, number): (&Options, usize),
     report: &mut Report,
@@ -108,7 +108,7 @@ async fn play(
     for (own, all) in (number..faults).step_by(Disks::ALL.len()).enumerate() {
         // A short run shares the failpoints among the guests. In a long one, each guest meets all of them.
         let case = Case::number(if options.quick { all } else { own }, &mut random);
-        let from = cluster.host_called(&guest.vm.host)?;
+        let from = cluster.host_index(&guest.vm.host)?;
         let hosts = (from, (from + random.random_range(1..HOSTS)) % HOSTS);
         eprintln!("{}/{faults}: {:?} {hosts:?} {case:?}", report.faults + 1, guest.disks);
         let struck = with_fault(cluster, guest, case, hosts, report).await;
@@ -117,15 +117,15 @@ async fn play(
     guest.until_nothing_is_left(cluster).await
 }
 
-async fn in_a_row(cluster: &HostedCluster, guest: &mut Guest, count: usize, report: &mut Report) -> Result<()> {
+async fn in_a_row(cluster: &NamespaceCluster, guest: &mut Guest, count: usize, report: &mut Report) -> Result<()> {
     let client = cluster.client(0)?;
     let (mut pauses, mut durations) = (Vec::new(), Vec::new());
     for number in 1..=count {
-        let from = cluster.host_called(&guest.vm.host)?;
+        let from = cluster.host_index(&guest.vm.host)?;
         let to = cluster.name((from + 1) % HOSTS);
         let migrates = async {
             let operation = begin(&client, &guest.vm.id, to.clone(), 0).await?;
-            client.until_ended(&operation.id, SETTLES).await
+            client.until_finished(&operation.id, SETTLES).await
         };
         let (ended, pause) = longest_gap(guest.address, Duration::from_millis(5), migrates).await?;
         ensure!(ended.state() == State::Done, "{ended:?}");
@@ -142,7 +142,7 @@ async fn in_a_row(cluster: &HostedCluster, guest: &mut Guest, count: usize, repo
         report.migrations += 1;
     }
     let words = ["guest", "exec", &guest.vm.name, "--", "true"];
-    let (is_done, said) = cluster.runs(0, &cluster.programs().cli, &words, SETTLES).await?;
+    let (is_done, said) = cluster.run_program(0, &cluster.programs().cli, &words, SETTLES).await?;
     ensure!(is_done, "its agent does not answer: {said}");
     report.pause_ms.extend(Spread::of(pauses).map(|it| (guest.disks, it)));
     report
@@ -152,7 +152,7 @@ async fn in_a_row(cluster: &HostedCluster, guest: &mut Guest, count: usize, repo
 }
 
 async fn with_fault(
-    cluster: &HostedCluster,
+    cluster: &NamespaceCluster,
     guest: &mut Guest,
     case: Case,
     hosts: (usize, usize),
@@ -160,7 +160,7 @@ async fn with_fault(
 ) -> Result<()> {
     let boots = guest.journal.said().boots;
     let operation = case.play(cluster, &guest.vm.id, hosts).await?;
-    let ended = cluster.client(0)?.until_ended(&operation.id, SETTLES).await?;
+    let ended = cluster.client(0)?.until_finished(&operation.id, SETTLES).await?;
     let end = match &ended.error {
         Some(error) => error.reason.clone(),
         None => ended.state().as_str_name().to_owned(),

@@ -14,14 +14,14 @@ use tonic::Code;
 use super::life::{Life, disk};
 use super::persistent::Persistent;
 use crate::lab::cluster::node::SPARE_POOL;
-use crate::lab::cluster::{Client, Cluster, Publisher, bare, small_images};
+use crate::lab::cluster::{Client, LoopbackCluster, Publisher, bare, small_images};
 
 const IMAGE: &str = "small";
 const GOLDEN: &str = "golden";
 /// Larger than the image.
 const GROWN_MB: u64 = 16;
 
-pub async fn whole(cluster: &Cluster, client: &Persistent<'_>, case: &str) -> Result<()> {
+pub async fn whole(cluster: &LoopbackCluster, client: &Persistent<'_>, case: &str) -> Result<()> {
     let files = small_images(cluster.directory(), &[IMAGE])?;
     let publisher = Publisher::start(&files, "127.0.0.1:0").await?;
     let mut life = Life {

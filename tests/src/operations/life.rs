@@ -12,8 +12,8 @@ use plasmavmc_proto::api::{
 use tonic::{Code, Status};
 
 use super::persistent::Persistent;
-use crate::lab::cluster::client::has_ended;
-use crate::lab::cluster::{Client, Cluster, bare, code_and_reason, describe, micro, pool_disk, until};
+use crate::lab::cluster::client::is_finished;
+use crate::lab::cluster::{Client, LoopbackCluster, bare, code_and_reason, describe, micro, pool_disk, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const BOOT: Duration = Duration::from_secs(120);
@@ -57,7 +57,7 @@ fn steps(guest: Guest, case: &str, is_quick: bool) -> &'static [Step] {
 }
 
 pub struct Life<'a> {
-    pub cluster: &'a Cluster,
+    pub cluster: &'a LoopbackCluster,
     pub client: &'a Persistent<'a>,
     /// Makes the request ids of this case unique.
     pub case: String,
@@ -65,7 +65,7 @@ pub struct Life<'a> {
     pub id: String,
 }
 
-pub async fn whole(cluster: &Cluster, client: &Persistent<'_>, case: &str, guest: Guest) -> Result<()> {
+pub async fn whole(cluster: &LoopbackCluster, client: &Persistent<'_>, case: &str, guest: Guest) -> Result<()> {
     let name = format!("vm-{case}");
     let mut request = match guest {
         Guest::Bare => bare(&name),
@@ -93,7 +93,7 @@ pub async fn whole(cluster: &Cluster, client: &Persistent<'_>, case: &str, guest
 }
 
 /// A VM while the only host is drained: it waits, reports the reason, and can be cancelled and deleted.
-async fn never_placed(cluster: &Cluster, client: &Persistent<'_>, case: &str, name: &str) -> Result<()> {
+async fn never_placed(cluster: &LoopbackCluster, client: &Persistent<'_>, case: &str, name: &str) -> Result<()> {
     let host = &cluster.nodes().first().context("a node")?.name;
     client.begin("drain the host");
     client.call(async |client| client.drain(host).await).await??;
@@ -327,7 +327,7 @@ impl Life<'_> {
         let client = self.cluster.client(0)?;
         until("no debris", SOON, async || {
             self.client.revive().map_err(|error| error.to_string())?;
-            let left = self.cluster.debris(&client).await;
+            let left = self.cluster.leftovers(&client).await;
             let left = left.map_err(|error| format!("{error:#}"))?;
             if left.is_empty() { Ok(()) } else { Err(left.join("; ")) }
         })
@@ -378,7 +378,7 @@ impl Life<'_> {
 
     /// Returns the finished operation. A crash may have interrupted the call that waited for it.
     async fn ended(&self, operation: Operation) -> Result<Operation> {
-        if has_ended(&operation) {
+        if is_finished(&operation) {
             return Ok(operation);
         }
         let id = operation.id;
@@ -387,7 +387,7 @@ impl Life<'_> {
             let operation = looked
                 .map_err(|error| error.to_string())?
                 .map_err(|status| status.to_string())?;
-            if has_ended(&operation) {
+            if is_finished(&operation) {
                 Ok(operation)
             } else {
                 Err(format!("{operation:?}"))
@@ -406,7 +406,7 @@ impl Life<'_> {
         let qemus = usize::from(matches!(state, State::Running | State::Paused));
         until(&format!("{} to be {state:?}", self.id), SOON, async || {
             let vm = self.get().await.map_err(|error| error.to_string())?;
-            let pids = self.cluster.site().qemus_of(&self.id);
+            let pids = self.cluster.sandbox().vm_qemus(&self.id);
             if pids.len() > 1 {
                 return Err(format!("it has {} QEMUs: {pids:?}", pids.len()));
             }

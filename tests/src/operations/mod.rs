@@ -25,7 +25,7 @@ use plasmavmc_proto::api::{DeleteImageRequest, ListImagesRequest};
 use serde::Serialize;
 
 use crate::lab::cluster::node::SPARE_POOL;
-use crate::lab::cluster::{Cluster, Programs, Site};
+use crate::lab::cluster::{LoopbackCluster, Programs, Sandbox};
 use life::Guest;
 use persistent::Persistent;
 pub use together::run as run_together;
@@ -69,7 +69,7 @@ impl Failpoints {
 
     /// The chosen failpoints that need a cluster, or the others.
     fn names(&self, of_clusters: bool) -> Result<Vec<String>> {
-        let listed = Command::new(Programs::mortal()?.server)
+        let listed = Command::new(Programs::with_failpoints()?.server)
             .arg("--list-failpoints")
             .output()?;
         ensure!(
@@ -113,12 +113,12 @@ impl Report {
 pub async fn run(options: &Failpoints) -> Result<Report> {
     let begun = Instant::now();
     let mut report = Report::default();
-    let cluster = Cluster::plan_at(Site::new()?, Programs::mortal()?, 1)?;
+    let cluster = LoopbackCluster::prepare_at(Sandbox::new()?, Programs::with_failpoints()?, 1)?;
     for node in cluster.nodes() {
         // Images are copied from one pool to the other.
         std::fs::create_dir_all(node.pool(SPARE_POOL))?;
     }
-    cluster.form().await.with_context(|| cluster.last_words())?;
+    cluster.form().await.with_context(|| cluster.log_tails())?;
     for name in &options.names(false)? {
         let mut reached = false;
         for hit in 1..=options.hits {
@@ -138,7 +138,7 @@ pub async fn run(options: &Failpoints) -> Result<Report> {
                 Err(error) => {
                     reached = true;
                     let violation = format!("{name}:{hit}: {error:#}");
-                    eprintln!("{violation}\n{}", cluster.last_words());
+                    eprintln!("{violation}\n{}", cluster.log_tails());
                     report.violations.push(violation);
                     clear(&cluster).await.context("clearing up after a violation")?;
                 }
@@ -153,16 +153,16 @@ pub async fn run(options: &Failpoints) -> Result<Report> {
 }
 
 /// Takes a VM through its lifecycle. Returns the step in which the server died, if it did.
-async fn one_case(cluster: &Cluster, name: &str, hit: u32, quick: bool) -> Result<Option<&'static str>> {
+async fn one_case(cluster: &LoopbackCluster, name: &str, hit: u32, quick: bool) -> Result<Option<&'static str>> {
     let armed = format!("{name}:{hit}");
     // A host opens only one session in its lifetime.
     if name.starts_with("session-") {
-        let cluster = Cluster::plan_at(Site::new()?, Programs::mortal()?, 1)?;
+        let cluster = LoopbackCluster::prepare_at(Sandbox::new()?, Programs::with_failpoints()?, 1)?;
         let node = cluster.nodes().first().context("a node")?;
         node.start(cluster.programs(), &["--init"], &[(ENV, &armed)])?;
         let client = Persistent::new(&cluster, node, quick)?;
         let outcome = one_life(&cluster, &client, &armed, Subject::Vm(Guest::Bare)).await;
-        return outcome.with_context(|| cluster.last_words());
+        return outcome.with_context(|| cluster.log_tails());
     }
     let node = cluster.nodes().first().context("a node")?;
     node.kill();
@@ -185,7 +185,7 @@ enum Subject {
 }
 
 async fn one_life(
-    cluster: &Cluster,
+    cluster: &LoopbackCluster,
     client: &Persistent<'_>,
     armed: &str,
     subject: Subject,
@@ -200,11 +200,11 @@ async fn one_life(
 }
 
 /// Cleans up, so that one violation does not fail the following cases.
-async fn clear(cluster: &Cluster) -> Result<()> {
+async fn clear(cluster: &LoopbackCluster) -> Result<()> {
     let node = cluster.nodes().first().context("a node")?;
     node.kill();
     cluster.restart(node, &[])?;
-    let client = cluster.until_serves(node).await?;
+    let client = cluster.until_serving(node).await?;
     client.activate(&node.name).await?;
     for vm in client.list().await? {
         // If a VM cannot be deleted, the following cases report it.
@@ -221,7 +221,7 @@ async fn clear(cluster: &Cluster) -> Result<()> {
         std::fs::remove_file(file.path())?;
     }
     let cleared = cluster
-        .until_no_debris(&client, crate::lab::cluster::formation::WHOLE)
+        .until_no_leftovers(&client, crate::lab::cluster::formation::FORMATION_TIMEOUT)
         .await;
     ensure!(cleared.is_ok(), "{cleared:?}");
     Ok(())

@@ -6,14 +6,14 @@ use anyhow::{Result, bail};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-use crate::lab::cluster::{Client, Cluster, Node};
+use crate::lab::cluster::{Client, LoopbackCluster, Node};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub struct Persistent<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a LoopbackCluster,
     node: &'a Node,
     client: Client,
     is_quick: bool,
@@ -22,7 +22,7 @@ pub struct Persistent<'a> {
 }
 
 impl<'a> Persistent<'a> {
-    pub fn new(cluster: &'a Cluster, node: &'a Node, is_quick: bool) -> Result<Self> {
+    pub fn new(cluster: &'a LoopbackCluster, node: &'a Node, is_quick: bool) -> Result<Self> {
         Ok(Self {
             cluster,
             node,
@@ -71,7 +71,7 @@ impl<'a> Persistent<'a> {
     /// Restarts the server if the failpoint has killed it. This happens only once, since the failpoint is not armed
     /// again.
     pub fn revive(&self) -> Result<()> {
-        let Some(end) = self.node.ended_by_itself() else {
+        let Some(end) = self.node.unexpected_exit() else {
             return Ok(());
         };
         let mut step = self.step.lock();

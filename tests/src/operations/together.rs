@@ -16,7 +16,7 @@ use plasmavmc_proto::api::{ClusterTimings, PrepareHostShutdownRequest, Vm};
 
 use super::{ENV, Failpoints};
 use crate::failover::{Sampler, leased_on, movable, state_of, until_leads};
-use crate::lab::cluster::{HostedCluster, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 
 const HOSTS: usize = 3;
 /// The host that is lost, cut off or shut down.
@@ -36,7 +36,7 @@ pub fn run(options: &Failpoints) -> Result<u32> {
     if places.is_empty() {
         return Ok(0);
     }
-    let cluster = HostedCluster::build_mortal(HOSTS)?;
+    let cluster = NamespaceCluster::build_with_failpoints(HOSTS)?;
     let sampler = Sampler::start(cluster.lab().directory());
     let outcome = cluster.run(async || {
         cluster.form().await?;
@@ -59,7 +59,7 @@ pub fn run(options: &Failpoints) -> Result<u32> {
 /// A cluster whose servers die at failpoints.
 #[derive(Debug)]
 struct Together<'a> {
-    cluster: &'a HostedCluster,
+    cluster: &'a NamespaceCluster,
     arms: Mutex<Arms>,
 }
 
@@ -71,7 +71,7 @@ struct Arms {
 }
 
 impl<'a> Together<'a> {
-    fn new(cluster: &'a HostedCluster) -> Self {
+    fn new(cluster: &'a NamespaceCluster) -> Self {
         Self {
             cluster,
             arms: Mutex::default(),
@@ -156,8 +156,8 @@ impl<'a> Together<'a> {
     /// Restarts the server of a host with the failpoint armed: it dies the first time it gets there.
     async fn arm(&self, place: &str, host: usize) -> Result<()> {
         self.kill(host).await?;
-        self.cluster.serve_with(host, &[], &[(ENV, place)])?;
-        self.cluster.until_whole(host, HOSTS).await?;
+        self.cluster.start_server_with_env(host, &[], &[(ENV, place)])?;
+        self.cluster.until_formed(host, HOSTS).await?;
         // Before its first heartbeat the server knows no lease, and leaves freezing to the guard.
         self.cluster.until_heartbeats((host + 1) % HOSTS, host).await?;
         *self.arms.lock() = Arms {
@@ -173,7 +173,7 @@ impl<'a> Together<'a> {
         };
         server.kill();
         until("the end of a server", CONVERGES, async || {
-            server.exit().map(drop).ok_or("it runs")
+            server.exit_status().map(drop).ok_or("it runs")
         })
         .await
     }
@@ -182,7 +182,10 @@ impl<'a> Together<'a> {
     fn revive(&self) -> Result<()> {
         for host in 0..HOSTS {
             let has_power = self.cluster.lab()[host].has_power();
-            let has_ended = self.cluster.server(host).is_some_and(|server| server.exit().is_some());
+            let has_ended = self
+                .cluster
+                .server(host)
+                .is_some_and(|server| server.exit_status().is_some());
             if !has_power || !has_ended {
                 continue;
             }
@@ -191,7 +194,7 @@ impl<'a> Together<'a> {
                 bail!("the server of host {host} died unarmed");
             }
             arms.has_died = true;
-            self.cluster.serve(host, &[])?;
+            self.cluster.start_server(host, &[])?;
         }
         Ok(())
     }
@@ -212,10 +215,7 @@ impl<'a> Together<'a> {
         until(&format!("{} to run", vm.name), CONVERGES, async || {
             self.revive().map_err(|error| error.to_string())?;
             let seen = client.get(&vm.id).await.map_err(|status| status.to_string())?;
-            let host = self
-                .cluster
-                .host_called(&seen.host)
-                .map_err(|error| error.to_string())?;
+            let host = self.cluster.host_index(&seen.host).map_err(|error| error.to_string())?;
             let executes = self.cluster.qemus(host).len() == 1;
             if seen.state() == State::Running && is_there(&seen) && executes {
                 Ok(seen)
@@ -232,12 +232,16 @@ impl<'a> Together<'a> {
         if let Some(host) = armed {
             self.kill(host).await?;
         }
-        let has_server = |host: usize| self.cluster.server(host).is_some_and(|server| server.exit().is_none());
+        let has_server = |host: usize| {
+            self.cluster
+                .server(host)
+                .is_some_and(|server| server.exit_status().is_none())
+        };
         for host in (0..HOSTS).filter(|host| !has_server(*host)) {
-            self.cluster.serve(host, &[])?;
+            self.cluster.start_server(host, &[])?;
         }
         for host in 0..HOSTS {
-            self.cluster.until_whole(host, HOSTS).await?;
+            self.cluster.until_formed(host, HOSTS).await?;
         }
         self.cluster.client(1)?.delete(&vm.id, true).await?;
         Ok(())

@@ -11,7 +11,7 @@ use rand::RngExt;
 use rustix::process::Signal;
 use serde::Serialize;
 
-use super::{PROTECTED_WITHIN, daemons, file_of, hosts_of};
+use super::{PROTECTED_TIMEOUT, daemons, file_of, hosts_of};
 use crate::failover::strikes::{Fault as HostFault, Striker};
 use crate::failover::{leader, signal};
 
@@ -216,7 +216,7 @@ impl Striker<'_> {
     }
 
     async fn strike_pool(&mut self, fault: Fault, host: usize, vm: &Vm) -> Result<()> {
-        let pool = self.cluster.own_pool(host);
+        let pool = self.cluster.local_pool(host);
         let (_broken, lasts_ms) = match fault {
             Fault::ReplicaDiskHangs => (Broken::make(Broken::FROZEN, pool)?, 500..20_000),
             Fault::ReplicaDiskFull => (Broken::make(Broken::FULL, pool)?, 500..8000),
@@ -246,7 +246,10 @@ impl Striker<'_> {
 
     async fn type_on(&self, host: usize, program: &Path, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let (is_done, said) = self.cluster.runs(host, program, &words, PROTECTED_WITHIN).await?;
+        let (is_done, said) = self
+            .cluster
+            .run_program(host, program, &words, PROTECTED_TIMEOUT)
+            .await?;
         ensure!(is_done, "{line}: {said}");
         Ok(())
     }

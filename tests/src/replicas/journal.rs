@@ -13,11 +13,11 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::lab::cluster::{HostedCluster, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 
-const EVERY: Duration = Duration::from_millis(20);
+const INTERVAL: Duration = Duration::from_millis(20);
 /// A guest may have to boot first.
-const WRITES_WITHIN: Duration = Duration::from_secs(120);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Everything that a guest has said.
 #[derive(Debug, Clone, Default)]
@@ -68,7 +68,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    pub fn of(cluster: &HostedCluster, vm: &str) -> Self {
+    pub fn of(cluster: &NamespaceCluster, vm: &str) -> Self {
         let hosts = 0..cluster.lab().hosts().len();
         let logs = hosts.map(|host| {
             cluster
@@ -93,7 +93,7 @@ impl Journal {
     /// Waits until some more writes were acknowledged.
     pub async fn writes(&self) -> Result<Said> {
         let before = self.said().acked;
-        until("the guest to write", WRITES_WITHIN, async || match self.said() {
+        until("the guest to write", WRITES_TIMEOUT, async || match self.said() {
             said if said.acked >= before + 5 => Ok(said),
             said => Err(format!("{said:?}")),
         })
@@ -110,7 +110,7 @@ impl Drop for Journal {
 async fn follow(logs: Vec<PathBuf>, said: Arc<Mutex<Said>>) {
     // Oldest first. Each with its inode, which is not used again as long as it is open, and the end of its last line.
     let mut open = Vec::<(u64, File, Vec<u8>)>::new();
-    let mut every = tokio::time::interval(EVERY);
+    let mut every = tokio::time::interval(INTERVAL);
     loop {
         every.tick().await;
         for file in logs.iter().filter_map(|log| File::open(log).ok()) {

@@ -18,21 +18,21 @@ use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, PauseVmRequest
 pub use journal::{Journal, Said};
 
 use crate::failover::guests::writing;
-use crate::lab::cluster::{Client, HostedCluster};
+use crate::lab::cluster::{Client, NamespaceCluster};
 
 /// As the guest writes them.
 const RECORDS: u64 = 1024;
 const RECORD_BYTES: usize = 4096;
 const DISK_MB: u64 = 16;
 /// After the VM is protected, or should be.
-pub const PROTECTED_WITHIN: Duration = Duration::from_secs(120);
+pub const PROTECTED_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A guest that writes its journal to a disk with two copies.
 pub fn journaling(name: &str, format: DiskFormat) -> Result<CreateVmRequest> {
     let mut request = writing(name, "journal", "default", DISK_MB)?;
     request.disks.iter_mut().for_each(|disk| disk.set_format(format));
     request.set_ha(HaPolicy::Auto);
-    request.copies = 2;
+    request.replicas = 2;
     Ok(request)
 }
 
@@ -47,31 +47,31 @@ pub fn is_protected(vm: &Vm) -> bool {
 
 pub async fn until_protected(client: &Client, id: &str) -> Result<Vm> {
     client
-        .until_vm(id, "it to be protected", PROTECTED_WITHIN, is_protected)
+        .until_vm(id, "it to be protected", PROTECTED_TIMEOUT, is_protected)
         .await
 }
 
 /// The host of a protected VM, and that of its replica.
-pub fn hosts_of(cluster: &HostedCluster, vm: &Vm) -> Result<(usize, usize)> {
+pub fn hosts_of(cluster: &NamespaceCluster, vm: &Vm) -> Result<(usize, usize)> {
     let replica = in_sync(vm)
         .iter()
         .find(|host| **host != vm.host)
         .context("no replica")?;
-    Ok((cluster.host_called(&vm.host)?, cluster.host_called(replica)?))
+    Ok((cluster.host_index(&vm.host)?, cluster.host_index(replica)?))
 }
 
 /// The file of a VM's only disk on a host.
-pub fn file_of(cluster: &HostedCluster, host: usize, vm: &Vm) -> PathBuf {
-    cluster.own_pool(host).join(format!("{}.{}", vm.name, vm.id))
+pub fn file_of(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> PathBuf {
+    cluster.local_pool(host).join(format!("{}.{}", vm.name, vm.id))
 }
 
 /// The programs that write replicas on a host.
-pub fn daemons(cluster: &HostedCluster, host: usize) -> Vec<u32> {
-    cluster.programs_of(host, "qemu-storage-daemon")
+pub fn daemons(cluster: &NamespaceCluster, host: usize) -> Vec<u32> {
+    cluster.program_pids(host, "qemu-storage-daemon")
 }
 
 /// What a guest would read from the copy on a host.
-fn content(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<Vec<u8>> {
+fn content(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<Vec<u8>> {
     let disk = vm.spec.iter().flat_map(|spec| &spec.disks).next().context("a disk")?;
     let format = if disk.format() == DiskFormat::Raw {
         "raw"
@@ -96,7 +96,12 @@ pub struct Compared {
 }
 
 /// Pauses a protected VM, and reads both copies. `None`: it has lost its replica meanwhile.
-pub async fn compare(cluster: &HostedCluster, client: &Client, vm: &Vm, journal: &Journal) -> Result<Option<Compared>> {
+pub async fn compare(
+    cluster: &NamespaceCluster,
+    client: &Client,
+    vm: &Vm,
+    journal: &Journal,
+) -> Result<Option<Compared>> {
     let (id, wait, request_id) = (vm.id.clone(), true, String::new());
     let pause = PauseVmRequest { id, wait, request_id };
     let paused = client.vms().pause_vm(pause.clone()).await?.into_inner();

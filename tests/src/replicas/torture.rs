@@ -11,10 +11,10 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use super::faults::Fault;
-use super::{Journal, PROTECTED_WITHIN, compare, journaling, until_protected};
+use super::{Journal, PROTECTED_TIMEOUT, compare, journaling, until_protected};
 use crate::failover::guests::KEEPS_RESTARTING;
 use crate::failover::{Sampler, Striker};
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 
 const HOSTS: usize = 3;
 
@@ -73,7 +73,7 @@ struct Guest {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = HostedCluster::build_with_volatile_pools(HOSTS)?;
+    let cluster = NamespaceCluster::build_with_volatile_pools(HOSTS)?;
     let sampler = Sampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;
@@ -88,19 +88,19 @@ pub fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn populate(cluster: &HostedCluster, guests: u8) -> Result<Vec<Guest>> {
+async fn populate(cluster: &NamespaceCluster, guests: u8) -> Result<Vec<Guest>> {
     let mut all = Vec::new();
     for (number, format) in (0..guests).zip([DiskFormat::Qcow2, DiskFormat::Raw].into_iter().cycle()) {
         let mut request = journaling(&format!("guest-{number}"), format)?;
         request.restart = Some(KEEPS_RESTARTING);
-        let vm = cluster.client(0)?.running(request).await?;
+        let vm = cluster.client(0)?.create_running(request).await?;
         let journal = Journal::of(cluster, &vm.id);
         all.push(Guest { vm, journal });
     }
     Ok(all)
 }
 
-async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
+async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
     let mut guests = populate(cluster, options.guests).await?;
     let mut report = Report::default();
     let mut striker = Striker {
@@ -131,7 +131,7 @@ async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> 
         }
         if fault == Fault::SlowLinkInJoin {
             // The comparison of the copies stops the guest, too, so the pause is taken before it.
-            until_protected(&cluster.client_within(0, Duration::from_secs(60))?, &vm.id).await?;
+            until_protected(&cluster.client_with_timeout(0, Duration::from_secs(60))?, &vm.id).await?;
             aim.journal.writes().await?;
             let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
             report.max_resync_pause_ms = pause_ms.max(report.max_resync_pause_ms);
@@ -144,7 +144,7 @@ async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> 
         }
         let is_lost = guests.iter().any(|guest| guest.journal.said().lost > 0);
         if !report.is_success() || is_lost || !sampler.doubles().is_empty() {
-            eprintln!("{}", cluster.last_words_of(80));
+            eprintln!("{}", cluster.log_tails(80));
             break;
         }
         eprintln!("  protected again after {:.1} s", began.elapsed().as_secs_f64());
@@ -159,11 +159,11 @@ async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> 
 }
 
 /// Waits until all guests write and are protected, and compares their copies.
-async fn settle(cluster: &HostedCluster, guests: &mut [Guest], report: &mut Report) -> Result<()> {
+async fn settle(cluster: &NamespaceCluster, guests: &mut [Guest], report: &mut Report) -> Result<()> {
     for host in 0..HOSTS {
-        cluster.until_whole(host, HOSTS).await?;
+        cluster.until_formed(host, HOSTS).await?;
     }
-    let client = cluster.client_within(0, Duration::from_secs(60))?;
+    let client = cluster.client_with_timeout(0, Duration::from_secs(60))?;
     for guest in guests {
         let began = Instant::now();
         // What the store says may be from before the fault, until the guest has written.
@@ -172,7 +172,7 @@ async fn settle(cluster: &HostedCluster, guests: &mut [Guest], report: &mut Repo
             guest.vm = until_protected(&client, &guest.vm.id).await?;
             match compare(cluster, &client, &guest.vm, &guest.journal).await {
                 Ok(Some(compared)) => break compared,
-                unsettled if began.elapsed() < PROTECTED_WITHIN => eprintln!("  not compared yet: {unsettled:?}"),
+                unsettled if began.elapsed() < PROTECTED_TIMEOUT => eprintln!("  not compared yet: {unsettled:?}"),
                 unsettled => anyhow::bail!("{} does not stay protected: {unsettled:?}", guest.vm.name),
             }
         };

@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{UNPACK, script};
-use crate::lab::cluster::{HostedCluster, micro, pool_disk};
-use crate::lab::figures::median;
+use crate::lab::cluster::{NamespaceCluster, micro, pool_disk};
+use crate::lab::stats::median;
 
 /// Prints how many hundredths of a second 200 writes of 4 KiB and their flushes take, at a place that `$1` chooses.
 const WRITES: &str = r#"writes() {
@@ -105,14 +105,14 @@ fn latency_of(samples: &str) -> Latency {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
-    let cluster = HostedCluster::build(1)?;
+    let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
-        cluster.found().await?;
+        cluster.init().await?;
         measure(&cluster, options.size_mb).await
     })
 }
 
-async fn measure(cluster: &HostedCluster, size_mb: u64) -> Result<Report> {
+async fn measure(cluster: &NamespaceCluster, size_mb: u64) -> Result<Report> {
     let type_in = async |text: &str| script(cluster, 0, &format!("{WRITES}{UNPACK}{text}")).await;
     let mut request = micro("db", "")?;
     let disk = |(name, size_mb): (&str, u64)| Disk {
@@ -122,7 +122,7 @@ async fn measure(cluster: &HostedCluster, size_mb: u64) -> Result<Report> {
     };
     request.disks = [("data", size_mb), ("log", 256)].map(disk).into();
     request.set_ha(HaPolicy::Off);
-    let id = cluster.client(0)?.running(request).await?.id;
+    let id = cluster.client(0)?.create_running(request).await?.id;
     type_in(&format!(
         "plasmavmc vm stop db --force; head -c {size_mb}M /dev/urandom >data; qemu-img convert -n -t none data -O qcow2 $POOL/data.{id}
          rm data; plasmavmc vm start db --wait=agent; plasmavmc backup target add nas $LAB/repository >key"

@@ -13,9 +13,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, Disk, HaPolicy};
 
-use crate::lab::cluster::{HostedCluster, micro, pool_disk, until};
+use crate::lab::cluster::{NamespaceCluster, micro, pool_disk, until};
 
-const SCRIPT_WITHIN: Duration = Duration::from_secs(400);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(400);
 pub const DISKS: [&str; 2] = ["a", "b"];
 const RECORDS: usize = 1024;
 const RECORD_BYTES: usize = 4096;
@@ -36,7 +36,7 @@ guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
 "#;
 
 /// Runs a script of bash on a host, in the directory of the lab, and returns its standard output.
-pub async fn script(cluster: &HostedCluster, host: usize, text: &str) -> Result<String> {
+pub async fn script(cluster: &NamespaceCluster, host: usize, text: &str) -> Result<String> {
     let output = tempfile::tempdir_in(cluster.lab().directory())?;
     let pool = cluster.dir(host).join("pools/default");
     let variables = [
@@ -49,9 +49,9 @@ pub async fn script(cluster: &HostedCluster, host: usize, text: &str) -> Result<
     let variables: String = variables
         .map(|(name, path)| format!("{name}='{}'\n", path.display()))
         .concat();
-    let process = cluster.begin(host, Path::new("bash"), &["-c", &format!("{variables}{PRELUDE}{text}")])?;
-    let ended = until("the end of a script", SCRIPT_WITHIN, async || {
-        process.exit().ok_or("it runs")
+    let process = cluster.spawn_program(host, Path::new("bash"), &["-c", &format!("{variables}{PRELUDE}{text}")])?;
+    let ended = until("the end of a script", SCRIPT_TIMEOUT, async || {
+        process.exit_status().ok_or("it runs")
     })
     .await;
     let [stdout, stderr] =
@@ -68,7 +68,7 @@ pub fn pairing(name: &str, pool: &str, copies: u32) -> Result<CreateVmRequest> {
         size_mb: 16,
         ..pool_disk(pool, disk)
     };
-    (request.disks, request.copies) = (DISKS.map(disk).into(), copies);
+    (request.disks, request.replicas) = (DISKS.map(disk).into(), copies);
     request.set_ha(HaPolicy::Auto);
     Ok(request)
 }

@@ -17,15 +17,15 @@ use serde_json::Value;
 use super::{DISKS, UNPACK, content_of, moment_of, pairing, script};
 use crate::failover::guests::KEEPS_RESTARTING;
 use crate::failover::{Sampler, Striker, signal};
-use crate::lab::cluster::{HostedCluster, until};
+use crate::lab::cluster::{NamespaceCluster, until};
 use crate::replicas::faults::Fault as CopiesFault;
-use crate::replicas::{Journal, PROTECTED_WITHIN, daemons, hosts_of, until_protected};
+use crate::replicas::{Journal, PROTECTED_TIMEOUT, daemons, hosts_of, until_protected};
 
 const HOSTS: usize = 3;
 const VM: &str = "pair";
 const SERVER: &str = "plasmavmc-server";
 /// Then the next step is to delete one.
-const MOST_SNAPSHOTS: usize = 4;
+const MAX_SNAPSHOTS: usize = 4;
 const RESTIC: &str = "export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD_FILE=$LAB/key\n";
 
 #[derive(Debug, Clone, clap::Args)]
@@ -106,7 +106,7 @@ impl Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = HostedCluster::build_with_volatile_pools(HOSTS)?;
+    let cluster = NamespaceCluster::build_with_volatile_pools(HOSTS)?;
     let mut report = cluster.run(async || {
         cluster.form().await?;
         rage(&cluster, options).await
@@ -116,7 +116,7 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 struct Torture<'a> {
-    cluster: &'a HostedCluster,
+    cluster: &'a NamespaceCluster,
     striker: Striker<'a>,
     vm: Vm,
     journal: Journal,
@@ -126,10 +126,10 @@ struct Torture<'a> {
     report: Report,
 }
 
-async fn rage(cluster: &HostedCluster, options: &Options) -> Result<Report> {
+async fn rage(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
     let mut request = pairing(VM, "default", 2)?;
     request.restart = Some(KEEPS_RESTARTING);
-    let vm = cluster.client(0)?.running(request).await?;
+    let vm = cluster.client(0)?.create_running(request).await?;
     script(cluster, 0, "plasmavmc backup target add nas $LAB/repository >key").await?;
     let mut torture = Torture {
         cluster,
@@ -164,7 +164,7 @@ async fn rage(cluster: &HostedCluster, options: &Options) -> Result<Report> {
     report.problems.extend(said.faults);
     report.acked = said.acked;
     if !report.is_success() {
-        eprintln!("{}", cluster.last_words_of(60));
+        eprintln!("{}", cluster.log_tails(60));
     }
     Ok(report)
 }
@@ -178,7 +178,7 @@ impl Torture<'_> {
             all.choose(random).cloned()
         };
         let (snapshot, backup) = (any(&self.snapshots), any(&self.backups));
-        let is_full = self.snapshots.len() >= MOST_SNAPSHOTS;
+        let is_full = self.snapshots.len() >= MAX_SNAPSHOTS;
         match (if is_full { 0 } else { random.random_range(0..15) }, snapshot, backup) {
             (0..2, Some((name, _)), _) => (Step::Merge, format!("vm snapshot delete {VM} {name}"), None),
             (2..4, Some((name, moment)), _) => (Step::Revert, format!("vm snapshot revert {VM} {name}"), Some(moment)),
@@ -254,14 +254,14 @@ impl Torture<'_> {
     /// Waits until no job is open, the guest writes, and it is protected.
     async fn settle(&mut self) -> Result<()> {
         for host in 0..HOSTS {
-            self.cluster.until_whole(host, HOSTS).await?;
+            self.cluster.until_formed(host, HOSTS).await?;
         }
-        let client = self.cluster.client_within(0, Duration::from_secs(60))?;
+        let client = self.cluster.client_with_timeout(0, Duration::from_secs(60))?;
         let is_quiet = async || match client.open_operations().await {
             Ok(open) if open.is_empty() => Ok(()),
             open => Err(format!("{open:?}")),
         };
-        until("all jobs to end", PROTECTED_WITHIN, is_quiet).await?;
+        until("all jobs to end", PROTECTED_TIMEOUT, is_quiet).await?;
         self.journal.writes().await?;
         self.vm = until_protected(&client, &self.vm.id).await?;
         self.journal.writes().await.map(drop)
@@ -329,11 +329,11 @@ impl Torture<'_> {
 }
 
 /// The moment of a snapshot on each host that has it.
-async fn moments_of(cluster: &HostedCluster, vm: &str, tag: &str, on_replicas: bool) -> Result<Vec<Option<u64>>> {
+async fn moments_of(cluster: &NamespaceCluster, vm: &str, tag: &str, on_replicas: bool) -> Result<Vec<Option<u64>>> {
     let tags = [Some(tag.to_owned()), on_replicas.then(|| format!("{tag}r"))];
     let mut moments = Vec::new();
     for (host, tag) in (0..HOSTS).flat_map(|host| tags.iter().flatten().map(move |tag| (host, tag))) {
-        let files = DISKS.map(|disk| cluster.own_pool(host).join(format!("{disk}.{vm}.layer-{tag}")));
+        let files = DISKS.map(|disk| cluster.local_pool(host).join(format!("{disk}.{vm}.layer-{tag}")));
         // A merge may rename a layer below, or a host may remove a copy that is no longer needed.
         let read = until("a snapshot to be read", Duration::from_secs(20), async || {
             if !files.iter().all(|file| file.exists()) {

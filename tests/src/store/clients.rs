@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::lab::history::reading::Scope;
 use crate::lab::history::{Action, Answer, End, Guard, Nanos, Op, Reading};
-use crate::lab::store::{Failure, MemberClient};
+use crate::lab::store::{CallFailure, MemberClient};
 
 /// The timeout of a client's call. It is short, so that a hanging member costs little time.
 pub const CALL: Duration = Duration::from_millis(1500);
@@ -94,7 +94,7 @@ impl Client {
         self.at = (self.at + 1) % self.members.len();
     }
 
-    async fn step(&mut self) -> Result<(), Failure> {
+    async fn step(&mut self) -> Result<(), CallFailure> {
         let number = self.random.random_range(0..self.desk.keys);
         let key = self.desk.key(number);
         match self.random.random_range(0..100) {
@@ -136,7 +136,7 @@ impl Client {
     }
 
     /// Records how a call ended. A call that was certainly refused changed nothing and is left out.
-    fn end(&mut self, ops: Vec<Op>, outcome: Result<(Revision, Answer), Failure>) -> Result<(), Failure> {
+    fn end(&mut self, ops: Vec<Op>, outcome: Result<(Revision, Answer), CallFailure>) -> Result<(), CallFailure> {
         let at = self.desk.now();
         match outcome {
             Ok((revision, answer)) => {
@@ -162,7 +162,7 @@ impl Client {
         }
     }
 
-    async fn get(&mut self, key: Key) -> Result<(), Failure> {
+    async fn get(&mut self, key: Key) -> Result<(), CallFailure> {
         let op = self.begin(key.clone(), Action::Get);
         let outcome = self.member().get(&key, false).await;
         match &outcome {
@@ -173,7 +173,7 @@ impl Client {
         self.end(vec![op], outcome.map(|(revision, row)| (revision, Answer::Row(row))))
     }
 
-    async fn put(&mut self, key: Key) -> Result<(), Failure> {
+    async fn put(&mut self, key: Key) -> Result<(), CallFailure> {
         let value = self.new_value();
         let op = self.begin(key.clone(), Action::Put { value: value.clone() });
         let outcome = self.member().put(&key, &value).await;
@@ -181,7 +181,7 @@ impl Client {
     }
 
     /// Writes two keys in one transaction.
-    async fn put_pair(&mut self, number: u32) -> Result<(), Failure> {
+    async fn put_pair(&mut self, number: u32) -> Result<(), CallFailure> {
         let keys = [self.desk.key(number), self.desk.key((number + 1) % self.desk.keys)];
         let puts = keys.map(|key| (key, self.new_value()));
         let mut first = self.begin(
@@ -198,11 +198,11 @@ impl Client {
             ..first.clone()
         };
         first.end = End::Unknown;
-        let outcome = self.member().put_together(&puts).await;
+        let outcome = self.member().put_all(&puts).await;
         self.end(vec![first, second], outcome.map(|revision| (revision, Answer::Written)))
     }
 
-    async fn delete(&mut self, key: Key) -> Result<(), Failure> {
+    async fn delete(&mut self, key: Key) -> Result<(), CallFailure> {
         let op = self.begin(key.clone(), Action::Delete);
         let outcome = self.member().delete(&key).await;
         self.end(
@@ -211,7 +211,7 @@ impl Client {
         )
     }
 
-    async fn swap(&mut self, key: Key) -> Result<(), Failure> {
+    async fn swap(&mut self, key: Key) -> Result<(), CallFailure> {
         let value = self.new_value();
         let guard = match self.seen.get(&key) {
             None => Guard::Revision(0),
@@ -223,7 +223,7 @@ impl Client {
             value: value.clone(),
         };
         let op = self.begin(key.clone(), action);
-        let outcome = self.member().swap(&key, &guard, &value).await;
+        let outcome = self.member().compare_and_swap(&key, &guard, &value).await;
         // In both cases the next guard should use a fresh read.
         self.seen.remove(&key);
         if let Ok((revision, true)) = &outcome {
@@ -242,7 +242,7 @@ impl Client {
         )
     }
 
-    async fn list(&mut self, stale: bool) -> Result<(), Failure> {
+    async fn list(&mut self, stale: bool) -> Result<(), CallFailure> {
         let invoked = self.desk.now();
         let page = self.random.random_range(0..4);
         let listing = self.member().list(&self.desk.prefix, page, stale).await?;

@@ -20,7 +20,7 @@ use super::damage::Damage;
 use super::writes::Writes;
 use crate::lab::history::Guard;
 use crate::lab::hosts::Lab;
-use crate::lab::store::{Expectation, Fleet, Listing, disagreement};
+use crate::lab::store::{ExpectedCluster, Listing, StoreCluster, state_divergence};
 
 const MEMBERS: usize = 3;
 const KEYS: u64 = 40;
@@ -89,7 +89,7 @@ impl fmt::Display for Fate {
 /// Runs all cases.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let lab = Lab::with_hosts(MEMBERS)?;
-    lab.run_made(|| run_cases(&lab, options))
+    lab.run_with(|| run_cases(&lab, options))
 }
 
 async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
@@ -97,7 +97,7 @@ async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..u64::from(u32::MAX)));
     let mut bench = Bench {
-        fleet: Fleet::found(lab, MEMBERS, Vec::new()).await?,
+        fleet: StoreCluster::bootstrap(lab, MEMBERS, Vec::new()).await?,
         random: StdRng::seed_from_u64(seed),
         writes: Writes::default(),
         report: Report {
@@ -120,7 +120,7 @@ async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
 }
 
 struct Bench<'lab> {
-    fleet: Fleet<'lab>,
+    fleet: StoreCluster<'lab>,
     random: StdRng,
     writes: Writes,
     report: Report,
@@ -203,7 +203,7 @@ impl Bench<'_> {
             // Guarded by the current revision, so that a retried write takes effect at most once.
             let guard = Guard::Revision(self.writes.last_change(&key));
             let revision = loop {
-                let outcome = client.swap(&key, &guard, &value).await;
+                let outcome = client.compare_and_swap(&key, &guard, &value).await;
                 if let Ok((revision, true)) = outcome {
                     break revision;
                 }
@@ -265,7 +265,7 @@ impl Bench<'_> {
         let mut detail = String::new();
         while started.elapsed() < HEALING {
             let process = self.fleet.process(victim)?;
-            if let Some(status) = process.exit() {
+            if let Some(status) = process.exit_status() {
                 let reason = process.log_tail(1);
                 let silent = status.success() || reason.trim().is_empty();
                 return Ok(match silent {
@@ -278,8 +278,8 @@ impl Bench<'_> {
             self.check_stale(victim).await?;
             match self
                 .fleet
-                .await_whole(
-                    Expectation {
+                .await_converged(
+                    ExpectedCluster {
                         voters: MEMBERS,
                         same_state: true,
                     },
@@ -306,7 +306,7 @@ impl Bench<'_> {
         for member in 0..MEMBERS {
             statuses.extend(self.fleet.admin_client(member)?.status().await.ok());
         }
-        if let Some(detail) = disagreement(&statuses) {
+        if let Some(detail) = state_divergence(&statuses) {
             eprintln!("WRONG: {detail}");
             self.report.wrong_answers += 1;
         }
@@ -363,8 +363,8 @@ impl Bench<'_> {
         std::fs::remove_dir_all(self.fleet.dir(victim))?;
         self.fleet.join(victim)?;
         self.fleet
-            .await_whole(
-                Expectation {
+            .await_converged(
+                ExpectedCluster {
                     voters: MEMBERS,
                     same_state: true,
                 },

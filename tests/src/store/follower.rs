@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::lab::hosts::{DiskPlan, Lab, LabPlan};
-use crate::lab::store::{Expectation, Fleet, MemberClient};
+use crate::lab::hosts::{HostDiskKind, Lab, LabConfig};
+use crate::lab::store::{ExpectedCluster, MemberClient, StoreCluster};
 
 const MEMBERS: usize = 3;
 const DISK_MIB: u32 = 512;
@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(4);
 /// How long to observe after a follower's return: longer than any election takes.
 const AFTERMATH: Duration = Duration::from_secs(1);
 /// Interval for checking whether writes have started.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How a follower becomes absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
@@ -77,15 +77,15 @@ impl Report {
 
 /// Builds a lab and runs all absences, one after the other.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let lab = Lab::build(LabPlan {
+    let lab = Lab::build(LabConfig {
         hosts: MEMBERS,
-        disk: DiskPlan::Limited { mib: DISK_MIB },
+        disk: HostDiskKind::Limited { mib: DISK_MIB },
     })?;
     lab.run(torment(&lab, options))
 }
 
 async fn torment(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
-    let fleet = Fleet::found(lab, MEMBERS, Vec::new()).await?;
+    let fleet = StoreCluster::bootstrap(lab, MEMBERS, Vec::new()).await?;
     let mut report = Report::default();
     for turn in 0..options.times {
         for absence in &options.only {
@@ -106,17 +106,17 @@ async fn torment(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
 }
 
 async fn leave_and_return(
-    fleet: &Fleet<'_>,
+    fleet: &StoreCluster<'_>,
     absence: Absence,
     turn: u32,
     options: &Options,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let whole = Expectation {
+    let whole = ExpectedCluster {
         voters: MEMBERS,
         same_state: false,
     };
-    fleet.await_whole(whole, WHOLE).await?;
+    fleet.await_converged(whole, WHOLE).await?;
     let leader = fleet.leader().await.context("nobody leads")?;
     let term = term(fleet, leader).await?;
     let follower = (leader + 1 + turn as usize % (MEMBERS - 1)) % MEMBERS;
@@ -140,7 +140,7 @@ async fn leave_and_return(
             fleet.lab().heal()?;
         }
     }
-    fleet.await_whole(whole, WHOLE).await?;
+    fleet.await_converged(whole, WHOLE).await?;
     tokio::time::sleep(AFTERMATH).await;
 
     let seen = writers.end().await;
@@ -153,7 +153,7 @@ async fn leave_and_return(
     Ok(())
 }
 
-async fn term(fleet: &Fleet<'_>, host: usize) -> anyhow::Result<u64> {
+async fn term(fleet: &StoreCluster<'_>, host: usize) -> anyhow::Result<u64> {
     let status = fleet.client(host, WRITE)?.status().await;
     Ok(status.map_err(|failure| anyhow::anyhow!("{failure}"))?.term)
 }
@@ -173,7 +173,7 @@ struct Writers {
 }
 
 impl Writers {
-    fn start(fleet: &Fleet<'_>, leader: usize) -> anyhow::Result<Self> {
+    fn start(fleet: &StoreCluster<'_>, leader: usize) -> anyhow::Result<Self> {
         let seen = Arc::<Mutex<Seen>>::default();
         let mut running = JoinSet::new();
         for place in 0..WRITERS as u64 {
@@ -185,7 +185,7 @@ impl Writers {
     async fn await_writing(&self) -> anyhow::Result<()> {
         let writing = async {
             while self.seen.lock().acknowledged == 0 {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(LOOK_INTERVAL).await;
             }
         };
         tokio::time::timeout(WHOLE, writing).await.context("nothing is written")

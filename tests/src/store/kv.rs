@@ -11,8 +11,8 @@ use super::faults::{Fault, Sabotage, Schedule, Tally};
 use super::phase;
 use super::phase::{Outcome, Plan};
 use crate::lab::history::ViolationKind;
-use crate::lab::hosts::{DiskPlan, Lab, LabPlan};
-use crate::lab::store::Fleet;
+use crate::lab::hosts::{HostDiskKind, Lab, LabConfig};
+use crate::lab::store::StoreCluster;
 
 /// Hosts of every lab: five voters, or three voters and two spare hosts.
 const HOSTS: usize = 5;
@@ -129,9 +129,9 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     for voters in sizes {
         eprintln!("{voters} members, seed {seed}");
         // Each cluster size gets its own lab, so names can repeat.
-        let lab = Lab::build(LabPlan {
+        let lab = Lab::build(LabConfig {
             hosts: HOSTS,
-            disk: DiskPlan::Limited { mib: DISK_MIB },
+            disk: HostDiskKind::Limited { mib: DISK_MIB },
         })?;
         lab.run(torture(&lab, options, *voters, share, &mut report, &mut tally))?;
         if report.violations > 0 {
@@ -163,7 +163,7 @@ async fn torture(
     tally: &mut Tally,
 ) -> anyhow::Result<()> {
     let env = options.sabotage.map(Sabotage::env).unwrap_or_default();
-    let fleet = Fleet::found(lab, voters, env).await?;
+    let fleet = StoreCluster::bootstrap(lab, voters, env).await?;
     let mut schedule = Schedule::new(options.sabotage, StdRng::seed_from_u64(report.seed ^ voters as u64));
     let length = Duration::from_secs(if options.quick { 3 } else { 7 });
     let end = Instant::now() + share;

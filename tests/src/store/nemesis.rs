@@ -9,7 +9,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tracing::debug;
 
 use super::faults::{Fault, Tally};
-use crate::lab::store::{Expectation, Fleet};
+use crate::lab::store::{ExpectedCluster, StoreCluster};
 
 /// How long a membership change may take if there is no other fault.
 const MEMBERSHIP: Duration = Duration::from_secs(40);
@@ -18,7 +18,7 @@ const CALL: Duration = Duration::from_secs(10);
 /// Injects faults into a fleet.
 #[derive(Debug)]
 pub struct Nemesis<'a> {
-    pub fleet: &'a Fleet<'a>,
+    pub fleet: &'a StoreCluster<'a>,
     pub random: StdRng,
     pub tally: Tally,
 }
@@ -246,11 +246,11 @@ impl Nemesis<'_> {
     }
 
     async fn await_voters(&self, voters: usize) -> anyhow::Result<()> {
-        let expected = Expectation {
+        let expected = ExpectedCluster {
             voters,
             same_state: false,
         };
-        self.fleet.await_whole(expected, MEMBERSHIP).await
+        self.fleet.await_converged(expected, MEMBERSHIP).await
     }
 
     /// Takes snapshots on all members, and kills one around that time.
@@ -290,7 +290,7 @@ impl Nemesis<'_> {
     }
 
     /// Repairs all faults that may still be active, and starts every member that is not running.
-    pub fn mend(fleet: &Fleet<'_>) -> anyhow::Result<()> {
+    pub fn mend(fleet: &StoreCluster<'_>) -> anyhow::Result<()> {
         fleet.lab().heal()?;
         for host in fleet.lab().hosts() {
             host.free_disk()?;

@@ -18,7 +18,7 @@ use super::nemesis::Nemesis;
 use super::watchers::Watcher;
 use crate::lab::history::reading::Scope;
 use crate::lab::history::{History, Reading, Verdict, Violation, WatchRun, judge};
-use crate::lab::store::{Expectation, Fleet, MemberClient};
+use crate::lab::store::{ExpectedCluster, MemberClient, StoreCluster};
 
 const KEYS: u32 = 8;
 const CLIENTS: u32 = 10;
@@ -61,13 +61,13 @@ struct Crew {
 }
 
 /// Runs a phase.
-pub async fn run(fleet: &Fleet<'_>, plan: &Plan) -> anyhow::Result<Outcome> {
+pub async fn run(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Outcome> {
     let mut crew = hire(fleet, plan).await?;
     let mut outcome = Outcome::default();
     let mut problems = Vec::new();
 
     rage(fleet, plan, &mut outcome.tally, &mut problems).await;
-    problems.extend(fleet.deserters().into_iter().map(|(_, words)| words));
+    problems.extend(fleet.unexpected_exits().into_iter().map(|(_, words)| words));
     Nemesis::mend(fleet)?;
 
     let mended = Instant::now();
@@ -124,7 +124,7 @@ pub async fn run(fleet: &Fleet<'_>, plan: &Plan) -> anyhow::Result<Outcome> {
     Ok(outcome)
 }
 
-fn clients_of(fleet: &Fleet<'_>) -> anyhow::Result<Vec<MemberClient>> {
+fn clients_of(fleet: &StoreCluster<'_>) -> anyhow::Result<Vec<MemberClient>> {
     fleet
         .enrolled()
         .into_iter()
@@ -136,7 +136,7 @@ fn random(plan: &Plan, stream: u64) -> StdRng {
     StdRng::seed_from_u64(plan.seed ^ (plan.number << 32) ^ stream)
 }
 
-async fn hire(fleet: &Fleet<'_>, plan: &Plan) -> anyhow::Result<Crew> {
+async fn hire(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Crew> {
     let prefix = Key::from(format!("/torture/{}/", plan.number));
     let members = clients_of(fleet)?;
     let desk = Arc::new(Desk {
@@ -188,7 +188,7 @@ async fn hire(fleet: &Fleet<'_>, plan: &Plan) -> anyhow::Result<Crew> {
     })
 }
 
-async fn rage(fleet: &Fleet<'_>, plan: &Plan, tally: &mut Tally, problems: &mut Vec<String>) {
+async fn rage(fleet: &StoreCluster<'_>, plan: &Plan, tally: &mut Tally, problems: &mut Vec<String>) {
     let nemesis = |stream| Nemesis {
         fleet,
         random: random(plan, stream),
@@ -207,13 +207,13 @@ async fn rage(fleet: &Fleet<'_>, plan: &Plan, tally: &mut Tally, problems: &mut 
 }
 
 /// Waits until members agree and clients get answers again.
-async fn recover(fleet: &Fleet<'_>, plan: &Plan, desk: &Desk) -> Result<(), String> {
-    let whole = Expectation {
+async fn recover(fleet: &StoreCluster<'_>, plan: &Plan, desk: &Desk) -> Result<(), String> {
+    let whole = ExpectedCluster {
         voters: plan.voters,
         same_state: false,
     };
     fleet
-        .await_whole(whole, RECOVERY)
+        .await_converged(whole, RECOVERY)
         .await
         .map_err(|error| format!("{error:#}"))?;
     let before = desk.acknowledged.load(Ordering::Relaxed);
@@ -230,12 +230,12 @@ async fn recover(fleet: &Fleet<'_>, plan: &Plan, desk: &Desk) -> Result<(), Stri
 }
 
 /// Without writes, all members must reach the same state.
-async fn agree(fleet: &Fleet<'_>, plan: &Plan) -> Option<Violation> {
-    let same = Expectation {
+async fn agree(fleet: &StoreCluster<'_>, plan: &Plan) -> Option<Violation> {
+    let same = ExpectedCluster {
         voters: plan.voters,
         same_state: true,
     };
-    let error = fleet.await_whole(same, RECOVERY).await.err()?;
+    let error = fleet.await_converged(same, RECOVERY).await.err()?;
     let detail = format!("{error:#}");
     Some(match detail.starts_with("after ") {
         true => Violation::NotConverged { detail },
@@ -243,7 +243,7 @@ async fn agree(fleet: &Fleet<'_>, plan: &Plan) -> Option<Violation> {
     })
 }
 
-async fn last_reading(fleet: &Fleet<'_>, desk: &Desk) -> Result<Reading, String> {
+async fn last_reading(fleet: &StoreCluster<'_>, desk: &Desk) -> Result<Reading, String> {
     let members = clients_of(fleet).map_err(|error| error.to_string())?;
     let end = Instant::now() + LAST_CALL;
     let mut last = String::new();
@@ -273,7 +273,12 @@ async fn last_reading(fleet: &Fleet<'_>, desk: &Desk) -> Result<Reading, String>
 }
 
 /// Lets every member replay the phase.
-async fn replay(fleet: &Fleet<'_>, desk: &Desk, from: Revision, to: Option<Revision>) -> anyhow::Result<Vec<Watched>> {
+async fn replay(
+    fleet: &StoreCluster<'_>,
+    desk: &Desk,
+    from: Revision,
+    to: Option<Revision>,
+) -> anyhow::Result<Vec<Watched>> {
     let Some(to) = to else { return Ok(Vec::new()) };
     let (_sender, until) = watch::channel(Some(to));
     let watchers = clients_of(fleet)?.into_iter().map(|member| Watcher {

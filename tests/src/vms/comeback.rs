@@ -14,14 +14,14 @@ use plasmavmc_proto::api::{PauseVmRequest, RestartPolicy, ResumeVmRequest, Vm, o
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
-use crate::lab::cluster::{Client, Cluster, Node, Programs, Site, bare, until};
+use crate::lab::cluster::{Client, LoopbackCluster, Node, Programs, Sandbox, bare, until};
 
 const NODES: usize = 3;
 /// Enough VMs that some share a host, and that each has recovered before its next turn.
 const VMS: usize = 12;
 /// The promised limit.
-const ADOPTED_WITHIN: Duration = Duration::from_secs(2);
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+const ADOPTED_TIMEOUT: Duration = Duration::from_secs(2);
+const TOLD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the test waits at most.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -60,18 +60,18 @@ pub struct Report {
 
 impl Report {
     pub fn is_success(&self) -> bool {
-        let is_told = Duration::from_millis(self.told_p99_ms) <= TOLD_WITHIN;
+        let is_told = Duration::from_millis(self.told_p99_ms) <= TOLD_TIMEOUT;
         self.violations.is_empty() && self.adopted_in_time == self.servers_killed && is_told
     }
 }
 
 pub async fn run(options: &Options) -> Result<Report> {
-    let cluster = Cluster::start_at(Site::new()?, Programs::find()?, NODES).await?;
+    let cluster = LoopbackCluster::start_at(Sandbox::new()?, Programs::find()?, NODES).await?;
     let outcome = both(&cluster, options).await;
-    outcome.with_context(|| cluster.last_words())
+    outcome.with_context(|| cluster.log_tails())
 }
 
-async fn both(cluster: &Cluster, options: &Options) -> Result<Report> {
+async fn both(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let mut report = Report::default();
     let first = cluster.client(0)?;
@@ -84,7 +84,7 @@ async fn both(cluster: &Cluster, options: &Options) -> Result<Report> {
     for vm in &vms {
         first.delete(&vm.id, true).await?;
     }
-    if let Err(error) = cluster.until_no_debris(&first, PATIENCE).await {
+    if let Err(error) = cluster.until_no_leftovers(&first, PATIENCE).await {
         report.violations.push(format!("{error:#}"));
     }
     report.seconds = begun.elapsed().as_secs_f64();
@@ -103,7 +103,7 @@ async fn created(client: &Client, number: usize) -> Result<Vm> {
     Ok(client.create(request).await?)
 }
 
-async fn kill_servers(cluster: &Cluster, vms: &[Vm], rounds: u32, report: &mut Report) -> Result<()> {
+async fn kill_servers(cluster: &LoopbackCluster, vms: &[Vm], rounds: u32, report: &mut Report) -> Result<()> {
     let (mut adopted, mut answered) = (Vec::new(), Vec::new());
     for round in 0..rounds {
         let node = &cluster.nodes()[round as usize % NODES];
@@ -124,7 +124,7 @@ async fn kill_servers(cluster: &Cluster, vms: &[Vm], rounds: u32, report: &mut R
         let victim = (round % 2 == 0).then_some(dies);
         match comes_back(cluster, node, stays, victim).await {
             Ok(took) => {
-                report.adopted_in_time += u32::from(took <= ADOPTED_WITHIN);
+                report.adopted_in_time += u32::from(took <= ADOPTED_TIMEOUT);
                 eprintln!(
                     "server {} killed, {round}: adopted after {} ms",
                     node.name,
@@ -137,7 +137,7 @@ async fn kill_servers(cluster: &Cluster, vms: &[Vm], rounds: u32, report: &mut R
                 .push(format!("round {round}, {}: {error:#}", node.name)),
         }
         report.servers_killed += 1;
-        cluster.until_all_whole().await?;
+        cluster.until_all_formed().await?;
         for vm in [stays, dies] {
             node.client()?.until_state(&vm.id, State::Running, PATIENCE).await?;
         }
@@ -148,7 +148,7 @@ async fn kill_servers(cluster: &Cluster, vms: &[Vm], rounds: u32, report: &mut R
 }
 
 /// Restarts a server. Returns the time until it has adopted its running VMs and reports only correct states.
-async fn comes_back(cluster: &Cluster, node: &Node, stays: &Vm, victim: Option<&Vm>) -> Result<Duration> {
+async fn comes_back(cluster: &LoopbackCluster, node: &Node, stays: &Vm, victim: Option<&Vm>) -> Result<Duration> {
     let pid = only_qemu(cluster, stays)?;
     let dead = victim.map(|vm| only_qemu(cluster, vm)).transpose()?;
     if let Some(dead) = dead {
@@ -193,7 +193,7 @@ async fn comes_back(cluster: &Cluster, node: &Node, stays: &Vm, victim: Option<&
     Ok(took)
 }
 
-async fn kill_qemus(cluster: &Cluster, vms: &[Vm], rounds: u32, report: &mut Report) -> Result<()> {
+async fn kill_qemus(cluster: &LoopbackCluster, vms: &[Vm], rounds: u32, report: &mut Report) -> Result<()> {
     let clients = cluster.nodes().iter().map(Node::client).collect::<Result<Vec<_>>>()?;
     let first = clients.first().context("a node")?;
     let (mut told, mut again) = (Vec::new(), Vec::new());
@@ -221,8 +221,8 @@ async fn kill_qemus(cluster: &Cluster, vms: &[Vm], rounds: u32, report: &mut Rep
     Ok(())
 }
 
-fn only_qemu(cluster: &Cluster, vm: &Vm) -> Result<i32> {
-    let pids = cluster.site().qemus_of(&vm.id);
+fn only_qemu(cluster: &LoopbackCluster, vm: &Vm) -> Result<i32> {
+    let pids = cluster.sandbox().vm_qemus(&vm.id);
     ensure!(pids.len() == 1, "{} has the QEMUs {pids:?}", vm.name);
     pids.first().copied().context("one")
 }

@@ -11,11 +11,11 @@ use plasmavmc_proto::api::{
 };
 use serde::Serialize;
 
-use crate::lab::cluster::{Client, Cluster, Programs, Site, debian, micro, until};
-use crate::lab::figures::percentile;
+use crate::lab::cluster::{Client, LoopbackCluster, Programs, Sandbox, debian, micro, until};
+use crate::lab::stats::percentile;
 
 /// Long enough for a guest to power off and boot under TCG.
-const WITHIN_S: u32 = 120;
+const TIMEOUT_S: u32 = 120;
 /// For guests that never power off.
 const GIVES_UP_S: u32 = 10;
 /// The host, and after it the controller, end an order a few seconds after its deadline.
@@ -118,16 +118,16 @@ const MISBEHAVIOURS: [Misbehaviour; 4] = [
 ];
 
 pub async fn run(options: &Options) -> Result<Report> {
-    let cluster = Cluster::start_at(Site::new()?, Programs::find()?, 1).await?;
+    let cluster = LoopbackCluster::start_at(Sandbox::new()?, Programs::find()?, 1).await?;
     let outcome = all(&cluster, options).await;
-    outcome.with_context(|| cluster.last_words())
+    outcome.with_context(|| cluster.log_tails())
 }
 
-async fn all(cluster: &Cluster, options: &Options) -> Result<Report> {
+async fn all(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let times = |wanted: u32| if options.quick { wanted.min(QUICK) } else { wanted };
     let client = cluster.client(0)?;
-    let id = client.running(micro("life", "")?).await?.id;
+    let id = client.create_running(micro("life", "")?).await?.id;
     let mut life = Life {
         cluster,
         client,
@@ -155,21 +155,21 @@ async fn all(cluster: &Cluster, options: &Options) -> Result<Report> {
     }
     life.client.delete(&life.id, true).await?;
     if options.debian > 0 && !options.quick {
-        life.id = life.client.running(debian("debian")?).await?.id;
+        life.id = life.client.create_running(debian("debian")?).await?.id;
         life.factor = DEBIAN_FACTOR;
         life.answers_anew("", PATIENCE * life.factor).await?;
         (life.report.debian_restarts, _) = life.rounds(Order::Restart, options.debian).await?;
         (life.report.debian_reboots, _) = life.rounds(Order::Reboot, options.debian).await?;
         life.client.delete(&life.id, true).await?;
     }
-    let left = cluster.until_no_debris(&life.client, PATIENCE).await;
+    let left = cluster.until_no_leftovers(&life.client, PATIENCE).await;
     life.judged("the end", left);
     life.report.seconds = begun.elapsed().as_secs_f64();
     Ok(life.report)
 }
 
 struct Life<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a LoopbackCluster,
     client: Client,
     id: String,
     /// By which the limits for a shutdown and a boot are multiplied.
@@ -195,7 +195,7 @@ impl Life<'_> {
         match outcome {
             Ok(right) => Some(right),
             Err(error) => {
-                eprintln!("torture life: {what}: {error:#}\n{}", self.cluster.last_words());
+                eprintln!("torture life: {what}: {error:#}\n{}", self.cluster.log_tails());
                 self.report.wrong.push(format!("{what}: {error:#}"));
                 None
             }
@@ -205,7 +205,7 @@ impl Life<'_> {
     async fn boots_anew(&mut self, order: Order) -> Result<f64> {
         let before = self.boot_id().await?;
         let begun = Instant::now();
-        let asked = self.ask(order, WITHIN_S * self.factor).await?;
+        let asked = self.ask(order, TIMEOUT_S * self.factor).await?;
         is_done(&self.end_of(&asked).await?)?;
         self.runs().await?;
         self.answers_anew(&before, PATIENCE * self.factor).await?;
@@ -224,7 +224,7 @@ impl Life<'_> {
             ensure!(is_told, "{ended:?}");
             return self.runs().await;
         }
-        let asked = self.ask(order, WITHIN_S).await?;
+        let asked = self.ask(order, TIMEOUT_S).await?;
         is_done(&self.end_of(&asked).await?)?;
         if order == Order::Stop {
             let stopped = self.client.until_state(&self.id, State::Stopped, PATIENCE).await?;
@@ -242,7 +242,7 @@ impl Life<'_> {
             Order::Reboot
         };
         let before = self.boot_id().await?;
-        let asked = self.ask(order, WITHIN_S).await?;
+        let asked = self.ask(order, TIMEOUT_S).await?;
         // Another moment of the order each time.
         tokio::time::sleep(Duration::from_millis(u64::from(round) * 700 % 5000)).await;
         let node = self.cluster.nodes().first().context("a node")?;
@@ -296,7 +296,7 @@ impl Life<'_> {
     }
 
     async fn end_of(&mut self, asked: &Operation) -> Result<Operation> {
-        let ended = self.client.until_ended(&asked.id, PATIENCE * self.factor).await;
+        let ended = self.client.until_finished(&asked.id, PATIENCE * self.factor).await;
         let is_late = |ended: &Operation| ended.updated_at_ms > ended.deadline_ms + GRACE_MS;
         self.report.late += u32::from(ended.as_ref().map_or(true, is_late));
         ended
@@ -308,7 +308,7 @@ impl Life<'_> {
         let seen = self.client.until_vm(&self.id, "the VM to run", PATIENCE, runs).await;
         self.report.stranded += u32::from(seen.is_err());
         seen?;
-        let qemus = self.cluster.site().qemus_of(&self.id);
+        let qemus = self.cluster.sandbox().vm_qemus(&self.id);
         ensure!(qemus.len() == 1, "it has the QEMUs {qemus:?}");
         Ok(())
     }

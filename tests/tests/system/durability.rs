@@ -10,8 +10,8 @@ use std::time::Duration;
 use chainfire::kv::{Key, Value};
 use hyper_util::rt::TokioIo;
 use plasmavmc_tests::lab::hosts::Lab;
-use plasmavmc_tests::lab::store::{Fleet, MemberClient, MemberEnv};
-use plasmavmc_tests::lab::trace::{Clock, SystemCall, Tracer, now};
+use plasmavmc_tests::lab::store::{MemberClient, MemberEnv, StoreCluster};
+use plasmavmc_tests::lab::trace::{SystemCall, Tracer, UnixSeconds, now};
 use plasmavmc_tests::store::Sabotage;
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
@@ -24,8 +24,8 @@ const PUTS: usize = 60;
 struct Put {
     /// Bytes that no other put contains.
     mark: String,
-    sent: Clock,
-    answered: Clock,
+    sent: UnixSeconds,
+    answered: UnixSeconds,
 }
 
 /// The system calls of one member.
@@ -36,7 +36,7 @@ struct Evidence {
 
 impl Evidence {
     /// Whether this member had written the bytes to a file and synced it before this time.
-    fn synced(&self, mark: &str, before: Clock) -> bool {
+    fn synced(&self, mark: &str, before: UnixSeconds) -> bool {
         let is_ours = |call: &SystemCall| PathBuf::from(&call.target).starts_with(&self.dir) && call.succeeded;
         let writes = self
             .calls
@@ -51,13 +51,13 @@ impl Evidence {
     }
 
     /// When the reply to the client at a port was sent: the last packet before the client received it.
-    fn replied(&self, client_port: u16, put: &Put) -> Option<Clock> {
+    fn replied(&self, client_port: u16, put: &Put) -> Option<UnixSeconds> {
         let to_client = format!("->127.0.0.1:{client_port}]");
         let sends = self.calls.iter().filter(|call| call.target.ends_with(&to_client));
         let times = sends
             .map(|call| call.began)
             .filter(|began| (put.sent..put.answered).contains(began));
-        times.reduce(Clock::max)
+        times.reduce(UnixSeconds::max)
     }
 }
 
@@ -65,8 +65,8 @@ impl Evidence {
 /// members had synced it before the reply was sent.
 fn synced_members_of_each_put(env: MemberEnv) -> Vec<usize> {
     let lab = Lab::with_hosts(MEMBERS).expect("a lab");
-    lab.run_made(async || {
-        let fleet = Fleet::found(&lab, MEMBERS, env).await.expect("a cluster");
+    lab.run_with(async || {
+        let fleet = StoreCluster::bootstrap(&lab, MEMBERS, env).await.expect("a cluster");
         let (client, port) = client_with_known_port(&fleet.address(1)).await;
         let tracers: Vec<Tracer> = (0..MEMBERS)
             .map(|host| {
@@ -127,7 +127,10 @@ async fn client_with_known_port(address: &str) -> (MemberClient, Port) {
     });
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
     let channel = endpoint.connect_with_connector(connect).await.expect("a connection");
-    (MemberClient::over(address, channel, Duration::from_secs(10)), port)
+    (
+        MemberClient::with_channel(address, channel, Duration::from_secs(10)),
+        port,
+    )
 }
 
 #[test]

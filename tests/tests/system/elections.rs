@@ -4,25 +4,25 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use plasmavmc_tests::lab::hosts::Lab;
-use plasmavmc_tests::lab::store::{Expectation, Fleet, await_agreement};
+use plasmavmc_tests::lab::store::{ExpectedCluster, StoreCluster, await_agreement};
 
 /// Longer than a candidate's first timeout, and shorter than the limit for a vote.
 const SYNC_MS: u64 = 400;
-const ELECTED_WITHIN: Duration = Duration::from_secs(30);
+const ELECTED_TIMEOUT: Duration = Duration::from_secs(30);
 /// A candidate that started a new election after every timeout would reach thousands of terms.
 const MAX_TERMS: u64 = 3;
 
 async fn elected_on_slow_disks(lab: &Lab) -> Result<()> {
     let slow = ("CHAINFIRE_FAULT_LOG_DELAY_MS".to_owned(), SYNC_MS.to_string());
-    let fleet = Fleet::found(lab, 3, vec![slow]).await?;
+    let fleet = StoreCluster::bootstrap(lab, 3, vec![slow]).await?;
     for round in 0..3 {
         fleet
-            .await_whole(
-                Expectation {
+            .await_converged(
+                ExpectedCluster {
                     voters: 3,
                     same_state: false,
                 },
-                ELECTED_WITHIN,
+                ELECTED_TIMEOUT,
             )
             .await?;
         let before = fleet.admin_client(0)?.status().await?;
@@ -40,11 +40,11 @@ async fn elected_on_slow_disks(lab: &Lab) -> Result<()> {
         let survivors = survivors
             .map(|index| fleet.admin_client(index))
             .collect::<Result<Vec<_>>>()?;
-        let expected = Expectation {
+        let expected = ExpectedCluster {
             voters: 3,
             same_state: false,
         };
-        let deadline = killed + ELECTED_WITHIN;
+        let deadline = killed + ELECTED_TIMEOUT;
         let after = loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let agreed = await_agreement(&survivors, expected, left).await;
@@ -68,6 +68,6 @@ mod slow {
     #[test]
     fn a_leader_is_elected_though_each_vote_takes_long_to_be_kept() {
         let lab = Lab::with_hosts(3).unwrap();
-        lab.run_made(|| elected_on_slow_disks(&lab)).unwrap();
+        lab.run_with(|| elected_on_slow_disks(&lab)).unwrap();
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use chainfire::kv::{Key, Value};
 use plasmavmc_tests::lab::hosts::Lab;
-use plasmavmc_tests::lab::store::{Fleet, MemberClient};
+use plasmavmc_tests::lab::store::{MemberClient, StoreCluster};
 use tokio::task::JoinSet;
 
 const MEMBERS: usize = 3;
@@ -52,14 +52,14 @@ async fn fill(client: &MemberClient) -> Result<()> {
             )
         };
         client
-            .put_together(&(first..first + 50).map(row).collect::<Vec<_>>())
+            .put_all(&(first..first + 50).map(row).collect::<Vec<_>>())
             .await?;
     }
     Ok(())
 }
 
 async fn under_load(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::found(lab, MEMBERS, Vec::new()).await?;
+    let fleet = StoreCluster::bootstrap(lab, MEMBERS, Vec::new()).await?;
     fill(&fleet.admin_client(0)?).await.context("filling")?;
     let before = fleet.admin_client(0)?.status().await?;
 
@@ -115,8 +115,8 @@ mod slow {
 
     #[test]
     fn a_leader_is_kept_under_all_the_load_that_its_members_can_be_given() {
-        chainfire::descriptors::raise_limit();
+        chainfire::fd_limit::raise_limit();
         let lab = Lab::with_hosts(3).unwrap();
-        lab.run_made(|| under_load(&lab)).unwrap();
+        lab.run_with(|| under_load(&lab)).unwrap();
     }
 }

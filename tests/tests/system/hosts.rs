@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use plasmavmc_tests::lab::hosts::{DiskPlan, Host, Lab, LabPlan, Program};
+use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, LabHost, Program};
 
 const SOON: Duration = Duration::from_secs(10);
 
 fn lab(hosts: usize) -> Lab {
-    let disk = DiskPlan::Limited { mib: 4 };
-    Lab::build(LabPlan { hosts, disk }).expect("a lab")
+    let disk = HostDiskKind::Limited { mib: 4 };
+    Lab::build(LabConfig { hosts, disk }).expect("a lab")
 }
 
 /// Polls a condition that has no notification.
@@ -45,7 +45,7 @@ fn a_power_cut_ends_every_process_and_spares_the_disk() {
     host.power_cut().expect("a power cut");
 
     assert!(!host.has_power());
-    assert!(process.exit().is_some());
+    assert!(process.exit_status().is_some());
     for pid in before {
         assert!(
             !Path::new(&format!("/proc/{pid}")).exists(),
@@ -88,27 +88,27 @@ fn a_paused_process_stays_and_a_killed_one_goes() {
     };
     until("it is stopped", || state() == Some('T'));
     let stopped_at = size();
-    assert!(process.exit().is_none());
+    assert!(process.exit_status().is_none());
 
     process.resume();
     until("it goes on", || size() > stopped_at);
 
     process.kill();
-    assert!(process.exit().is_some());
+    assert!(process.exit_status().is_some());
 }
 
 /// A socket on every host, to test whether a packet from one reaches another.
 struct Probes<'a> {
-    hosts: &'a [Host],
+    hosts: &'a [LabHost],
     sockets: Vec<UdpSocket>,
     round: u64,
 }
 
 impl<'a> Probes<'a> {
-    fn on(lab: &'a Lab, address: fn(&Host) -> IpAddr) -> Self {
-        let open = |host: &Host| {
+    fn on(lab: &'a Lab, address: fn(&LabHost) -> IpAddr) -> Self {
+        let open = |host: &LabHost| {
             let socket = host
-                .on_network(|| UdpSocket::bind((address(host), 0)))
+                .run_in_netns(|| UdpSocket::bind((address(host), 0)))
                 .expect("the network");
             let socket = socket.expect("a socket");
             socket
@@ -158,8 +158,8 @@ impl<'a> Probes<'a> {
 fn partitions_cut_both_ways_one_way_and_heal() {
     let lab = lab(3);
     for address in [
-        |host: &Host| host.ipv4().into(),
-        |host: &Host| IpAddr::from(host.ipv6()),
+        |host: &LabHost| host.ipv4().into(),
+        |host: &LabHost| IpAddr::from(host.ipv6()),
     ] {
         let mut probes = Probes::on(&lab, address);
         assert_eq!(probes.dead_links(), []);
@@ -180,7 +180,7 @@ fn the_tests_clients_reach_hosts_even_when_hosts_do_not_reach_each_other() {
     let lab = lab(2);
     let address = SocketAddr::from((lab[1].ipv4(), 7000));
     let listener = lab[1]
-        .on_network(|| TcpListener::bind(address))
+        .run_in_netns(|| TcpListener::bind(address))
         .expect("the network")
         .expect("a listener");
     let echo = move || {

@@ -46,7 +46,7 @@ export function HostCard({ host }: { host: Host }) {
           />
         ))}
       {hostState(host)[1] === 'bad' && (
-        <p class="muted">Last heartbeat {Math.round(Number(host.lastHeardMs) / 1000)} s ago.</p>
+        <p class="muted">Last heartbeat {Math.round(Number(host.heartbeatAgeMs) / 1000)} s ago.</p>
       )}
     </div>
   );
@@ -154,7 +154,7 @@ function HostView({ host }: { host: Host }) {
               Accelerator: host.accelerator,
               'CPU model': host.cpuModel,
               Version: host.version,
-              'Last fenced': host.fencedAtMs > 0 && `${time(host.fencedAtMs)}: ${host.fencedBecause}`,
+              'Last fenced': host.fencedAtMs > 0 && `${time(host.fencedAtMs)}: ${host.fenceReason}`,
             }}
           />
         </div>

@@ -22,7 +22,7 @@ const DEFAULTS = {
   network: '',
   keys: '',
   pool: 'default',
-  copies: '',
+  replicas: '',
   uefi: '',
   labels: '',
 };
@@ -36,7 +36,7 @@ const FIELDS: [RegExp, keyof Values][] = [
   [/pool$/, 'pool'],
   [/^nics/, 'network'],
   [/^cloud_init/, 'keys'],
-  [/^copies/, 'copies'],
+  [/^replicas/, 'replicas'],
   [/^labels/, 'labels'],
 ];
 const SHOWN_WITHIN_MS = 5000;
@@ -46,7 +46,7 @@ type Values = typeof DEFAULTS;
 const draft = signal<Partial<Values>>({});
 
 function requestFor(
-  { name, image, vcpus, memory, size, network, keys, pool, copies, uefi, labels }: Values,
+  { name, image, vcpus, memory, size, network, keys, pool, replicas, uefi, labels }: Values,
   isIso: boolean,
 ) {
   const location = { location: { case: 'volume', value: { pool, volume: `${name}-root` } } } as const;
@@ -54,7 +54,7 @@ function requestFor(
     name,
     vcpus: Number(vcpus),
     memoryMb: parseSize(memory),
-    copies: Number(copies),
+    replicas: Number(replicas),
     labels: parseLabels(labels),
     firmware: uefi ? Firmware.UEFI : Firmware.BIOS,
     disks: [{ name: 'root', location, sizeMb: parseSize(size), image: isIso ? '' : image }],
@@ -69,7 +69,7 @@ function requestFor(
 function commandFor(values: Values, defaults: Values, isIso: boolean): string {
   const quoted = (text: string) => (/^[\w.=/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
   const flag = (name: string, value: string) => `--${name} ${quoted(value)}`;
-  const changed = (['vcpus', 'memory', 'pool', 'copies'] as const).filter((name) => values[name] !== defaults[name]);
+  const changed = (['vcpus', 'memory', 'pool', 'replicas'] as const).filter((name) => values[name] !== defaults[name]);
   const words = [
     `plasmavmc vm create ${quoted(values.name || 'NAME')}`,
     flag(isIso ? 'iso' : 'image', values.image),
@@ -93,7 +93,7 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
     `disks:\n      root: {${isIso ? '' : `image: ${values.image}, `}size_mb: ${parseSize(values.size) ?? values.size}${location}}`,
     isIso && `cdroms:\n      cd0: {iso: ${values.image}}`,
     `nics:\n      net0: {named: ${values.network}}`,
-    values.copies && `copies: ${values.copies}`,
+    values.replicas && `replicas: ${values.replicas}`,
     values.uefi && 'firmware: uefi',
     isIso && 'agent: optional',
     lines(values.labels).length && `labels: ${JSON.stringify(labels)}`,
@@ -234,7 +234,7 @@ export function NewVm() {
                       ['2', 'on'],
                       ['1', 'off'],
                     ]}
-                    {...form.field('copies')}
+                    {...form.field('replicas')}
                   />
                 </div>
                 <Check label="UEFI instead of BIOS" {...form.field('uefi')} />

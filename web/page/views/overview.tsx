@@ -57,8 +57,8 @@ const coverage = computed(() => {
   if (!backups?.vms) return '';
   if (!backups.backedUp) return 'none';
   const old = (atMs: bigint) => `at most ${age(now.value, atMs)} old`;
-  const booted = backups.knownToBoot
-    ? `${backups.knownToBoot} restore-tested, ${old(backups.oldestBootedAtMs)}`
+  const booted = backups.restoreTested
+    ? `${backups.restoreTested} restore-tested, ${old(backups.oldestBootedAtMs)}`
     : 'none restore-tested';
   return `${backups.backedUp} of ${count(backups.vms, 'VM')} with disks, ${old(backups.oldestAtMs)}; ${booted}`;
 });

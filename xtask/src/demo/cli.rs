@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::program::Program;
 
 /// The slowest call boots a guest without KVM on a busy machine.
-pub const CALL_WITHIN: Duration = Duration::from_secs(180);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub struct Cli(pub Program);
 
@@ -23,7 +23,7 @@ impl Cli {
     /// Fails unless this many hosts are in the cluster, send heartbeats and vote. Then the cluster can lose one.
     pub fn check_alive(&self, hosts: usize) -> Result<()> {
         let status: Value = self.0.json(&["cluster", "status"])?;
-        let alive = number(&status, "hosts_alive");
+        let alive = number(&status, "hosts_online");
         let members = status["members"].as_array().into_iter().flatten();
         let voters = members.filter(|member| member["role"] != "learner").count();
         ensure!(

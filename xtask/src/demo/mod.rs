@@ -31,8 +31,8 @@ const VM: &str = "demo";
 const WRITE: &str = "dd if=/dev/urandom of=/dev/vda bs=64k count=16 iflag=fullblock conv=fsync";
 const READ: &str = "dd if=/dev/vda bs=64k count=16 2>/dev/null | md5sum";
 const AGAIN: &str = "The host of the VM loses its power.\n";
-const BOOTS_WITHIN: Duration = Duration::from_secs(180);
-const MOVED_WITHIN: Duration = Duration::from_secs(60);
+const BOOTS_TIMEOUT: Duration = Duration::from_secs(180);
+const MOVED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The programs that a cluster needs.
 #[derive(Debug, Clone)]
@@ -172,7 +172,7 @@ fn host_dies(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<In
     let (cli, lost) = (servers.cli(), &vm.host);
     let cut = servers.power_cut(lost)?;
     tell(cut, &format!("nothing runs on {lost} any more"));
-    interrupt.await_condition("the end of its session", MOVED_WITHIN, || {
+    interrupt.await_condition("the end of its session", MOVED_TIMEOUT, || {
         let state = cli.host_state(lost)?;
         ensure!(state == "fenced", "{lost} is {state}");
         Ok(())
@@ -181,7 +181,7 @@ fn host_dies(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<In
         cut,
         &format!("{lost} was silent for too long: the others have locked it out"),
     );
-    let moved = interrupt.await_condition("the VM to run elsewhere", MOVED_WITHIN, || {
+    let moved = interrupt.await_condition("the VM to run elsewhere", MOVED_TIMEOUT, || {
         let moved = cli.vm(VM)?;
         ensure!(moved.state == "running" && moved.host != *lost, "{moved:?}");
         Ok(moved)
@@ -212,7 +212,7 @@ fn create(checkout: &Checkout, cli: &Cli) -> Result<()> {
         "256M",
         "--disk",
         "pool=default,size=16M",
-        "--copies",
+        "--replicas",
         "2",
         "--kernel",
         &file("kernel"),
@@ -230,7 +230,7 @@ fn await_guest(cli: &Cli, interrupt: &Interrupt) -> Result<Vm> {
 }
 
 fn await_vm(cli: &Cli, interrupt: &Interrupt, is_wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
-    interrupt.await_condition("the guest to answer", BOOTS_WITHIN, || {
+    interrupt.await_condition("the guest to answer", BOOTS_TIMEOUT, || {
         let vm = cli.vm(VM)?;
         ensure!(
             vm.state == "running" && vm.agent == "responding" && is_wanted(&vm),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 
-use super::cli::{CALL_WITHIN, Cli};
+use super::cli::{CALL_TIMEOUT, Cli};
 use super::process::Process;
 use super::program::Program;
 use super::{Programs, power};
@@ -18,8 +18,8 @@ const NAMES: [&str; 3] = ["h1", "h2", "h3"];
 /// The default port, which users try first. If it is taken, the next ones are tried.
 const FIRST_PORT: u16 = 50051;
 const PORTS_APART: u16 = 10;
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-const DEAD_WITHIN: Duration = Duration::from_secs(10);
+const SERVES_TIMEOUT: Duration = Duration::from_secs(60);
+const DEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Server {
     process: Process,
@@ -71,7 +71,7 @@ impl Servers {
             path: self.programs.cli.clone(),
             servers: self.addresses(),
             interrupt: self.interrupt.clone(),
-            within: CALL_WITHIN,
+            within: CALL_TIMEOUT,
         })
     }
 
@@ -90,7 +90,7 @@ impl Servers {
         let directory = self.site.directory().join(name);
         let cut = Instant::now();
         let interrupt = &self.interrupt;
-        interrupt.await_condition(&format!("the end of {name}"), DEAD_WITHIN, || {
+        interrupt.await_condition(&format!("the end of {name}"), DEAD_TIMEOUT, || {
             match power::cut(&directory) {
                 0 => Ok(()),
                 left => Err(format!("{left} processes ran")),
@@ -138,7 +138,7 @@ impl Servers {
     pub fn await_alive(&mut self, hosts: usize) -> Result<()> {
         let cli = self.cli();
         let interrupt = self.interrupt.clone();
-        interrupt.await_condition(&format!("a cluster of {hosts}"), SERVES_WITHIN, || {
+        interrupt.await_condition(&format!("a cluster of {hosts}"), SERVES_TIMEOUT, || {
             match self.ended_by_itself() {
                 Some(reason) => Err(anyhow!(reason)),
                 None => cli.check_alive(hosts),

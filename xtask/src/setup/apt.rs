@@ -14,8 +14,8 @@ use anyhow::{Context, Result, bail};
 use crate::root::Root;
 use crate::{deadline, step};
 
-const FREE_WITHIN: Duration = Duration::from_secs(15 * 60);
-const TRY_EVERY: Duration = Duration::from_secs(1);
+const FREE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const TRY_INTERVAL: Duration = Duration::from_secs(1);
 /// apt's English message when another process holds a lock.
 const REFUSAL: &str = "Could not get lock";
 
@@ -82,7 +82,7 @@ fn as_root(arguments: &[&str]) -> Result<Command> {
 /// Runs apt-get to its end, once no other program uses apt, and fails unless it succeeded.
 pub fn run(what: &str, apt_get: &mut Command) -> Result<()> {
     step::announce(what);
-    run_within(apt_get, FREE_WITHIN, step::announce).with_context(|| what.to_owned())
+    run_within(apt_get, FREE_TIMEOUT, step::announce).with_context(|| what.to_owned())
 }
 
 /// Calls `tell` once if it has to wait, with the process that it waits for.
@@ -103,7 +103,7 @@ fn run_within(apt_get: &mut Command, within: Duration, mut tell: impl FnMut(&str
             ));
             is_told = true;
         }
-        deadline::pause(TRY_EVERY);
+        deadline::pause(TRY_INTERVAL);
     }
     Ok(())
 }
@@ -182,7 +182,7 @@ mod tests {
         );
 
         let (held, told) = (RefCell::new(Some(held)), RefCell::new(Vec::new()));
-        let done = run_within(&mut apt_get(directory.path(), command), FREE_WITHIN, |text| {
+        let done = run_within(&mut apt_get(directory.path(), command), FREE_TIMEOUT, |text| {
             told.borrow_mut().push(text.to_owned());
             held.borrow_mut().take();
         });
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn other_failures_are_not_waited_out() {
         let mut fails = Command::new("false");
-        let error = run_within(&mut fails, FREE_WITHIN, |text| panic!("{text}")).unwrap_err();
+        let error = run_within(&mut fails, FREE_TIMEOUT, |text| panic!("{text}")).unwrap_err();
         assert!(error.to_string().contains("exit status: 1"), "{error}");
     }
 }

@@ -50,13 +50,13 @@ pub(super) async fn what_is_before_is_refused(subject: Subject) {
     let first = make_history(&subject).await;
     let compacted = first + 4;
     compact(&subject, compacted).await;
-    for asked in [1, first, compacted - 1] {
+    for requested in [1, first, compacted - 1] {
         let query = RangeQuery {
-            revision: asked,
+            revision: requested,
             ..RangeQuery::default()
         };
         let answer = subject.kv.range(query).await;
-        assert_eq!(answer, Err(KvError::Compacted { asked, compacted }));
+        assert_eq!(answer, Err(KvError::Compacted { requested, compacted }));
     }
 }
 
@@ -64,9 +64,9 @@ pub(super) async fn a_watch_from_compacted_history_is_refused(subject: Subject) 
     let first = make_history(&subject).await;
     let compacted = first + 4;
     compact(&subject, compacted).await;
-    for asked in [1, first, compacted] {
-        let error = subject.kv.watch("a".into(), asked).await.err();
-        assert_eq!(error, Some(KvError::Compacted { asked, compacted }));
+    for requested in [1, first, compacted] {
+        let error = subject.kv.watch("a".into(), requested).await.err();
+        assert_eq!(error, Some(KvError::Compacted { requested, compacted }));
     }
     // A watch that starts with the next change needs no history.
     Watching::from(subject.kv.as_ref(), "a", 0).await;

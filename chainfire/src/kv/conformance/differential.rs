@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 
 use crate::kv::{
-    Compare, CompareTarget, Consistency, Event, Key, Kv, KvError, Limits, Op, RangeQuery, Relation, Revision, Txn,
+    Compare, CompareTarget, Consistency, Event, Key, Kv, KvError, KvLimits, Op, RangeQuery, Relation, Revision, Txn,
 };
 
 use super::{PATIENCE, Subject, Watching, suite_limits};
@@ -86,8 +86,8 @@ fn call() -> impl Strategy<Value = Call> {
 /// differ, panics with the smallest such history that it finds. Must be called outside of a runtime.
 pub fn differential<A, B, FutA, FutB>(histories: u32, make_a: A, make_b: B)
 where
-    A: Fn(Limits) -> FutA,
-    B: Fn(Limits) -> FutB,
+    A: Fn(KvLimits) -> FutA,
+    B: Fn(KvLimits) -> FutB,
     FutA: Future<Output = Subject>,
     FutB: Future<Output = Subject>,
 {

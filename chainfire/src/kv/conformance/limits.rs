@@ -128,8 +128,11 @@ pub(super) async fn a_large_page_is_refused(subject: Subject) {
         ..RangeQuery::default()
     };
     kv.range(ask(limit)).await.expect("just allowed");
-    let asked = limit + 1;
-    assert_eq!(kv.range(ask(asked)).await, Err(KvError::PageTooLarge { asked, limit }));
+    let requested = limit + 1;
+    assert_eq!(
+        kv.range(ask(requested)).await,
+        Err(KvError::PageTooLarge { requested, limit })
+    );
 }
 
 pub(super) async fn a_continuation_outside_its_prefix_is_refused(subject: Subject) {

@@ -29,7 +29,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 
-use super::{Event, Key, KeyValue, Kv, KvError, Limits, RangeQuery, Revision, Value, WatchBatch, WatchStream};
+use super::{Event, Key, KeyValue, Kv, KvError, KvLimits, RangeQuery, Revision, Value, WatchBatch, WatchStream};
 
 pub use differential::differential;
 
@@ -47,14 +47,14 @@ pub trait Compactable: Send + Sync + fmt::Debug {
 #[derive(Clone)]
 pub struct Subject {
     pub kv: Arc<dyn Kv>,
-    pub limits: Limits,
+    pub limits: KvLimits,
     pub compactable: Option<Arc<dyn Compactable>>,
     /// Resources such as servers and directories, which are dropped with the subject.
     pub world: Arc<dyn Any + Send + Sync>,
 }
 
 impl Subject {
-    pub fn new(kv: Arc<dyn Kv>, limits: Limits) -> Self {
+    pub fn new(kv: Arc<dyn Kv>, limits: KvLimits) -> Self {
         Self {
             kv,
             limits,
@@ -79,12 +79,12 @@ impl Subject {
 }
 
 /// The limits that the suite runs with: small where a case has to exceed them.
-pub fn suite_limits() -> Limits {
-    Limits {
+pub fn suite_limits() -> KvLimits {
+    KvLimits {
         page_keys: 400,
         page_bytes: 256 * 1024,
         watches: 32,
-        ..Limits::default()
+        ..KvLimits::default()
     }
 }
 
@@ -221,7 +221,7 @@ pub const COMPACTION_CASES: &[Case] = kv_compaction_conformance_cases! { kv_case
 /// Runs one case, by name, against a new store.
 pub async fn run<F, Fut>(name: &str, start: F)
 where
-    F: FnOnce(Limits) -> Fut,
+    F: FnOnce(KvLimits) -> Fut,
     Fut: Future<Output = Subject>,
 {
     let case = CASES.iter().chain(COMPACTION_CASES).find(|case| case.name == name);

@@ -245,10 +245,13 @@ pub(super) async fn a_past_revision_shows_the_past(subject: Subject) {
 pub(super) async fn a_future_revision_is_refused(subject: Subject) {
     let kv = subject.kv.as_ref();
     let current = put(kv, "a", "1").await;
-    let asked = current + 1;
+    let requested = current + 1;
     let query = RangeQuery {
-        revision: asked,
+        revision: requested,
         ..RangeQuery::default()
     };
-    assert_eq!(kv.range(query).await, Err(KvError::FutureRevision { asked, current }));
+    assert_eq!(
+        kv.range(query).await,
+        Err(KvError::FutureRevision { requested, current })
+    );
 }

@@ -136,8 +136,8 @@ pub(super) async fn later_operations_see_earlier_ones(subject: Subject) {
         .results
         .iter()
         .map(|result| match result {
-            OpResult::Touched(count) => count.to_string(),
-            OpResult::Got(row) => format!("{:?}", row.as_ref().map(|row| (row.value.clone(), row.version))),
+            OpResult::Affected(count) => count.to_string(),
+            OpResult::Read(row) => format!("{:?}", row.as_ref().map(|row| (row.value.clone(), row.version))),
         })
         .collect();
     let seen = |value: &'static str, version: u64| format!("{:?}", Some((bytes::Bytes::from(value), version)));
@@ -157,11 +157,11 @@ pub(super) async fn a_transaction_is_one_revision(subject: Subject) {
         .then(delete_op("gone"))
         .then(get_op("b"));
     let answer = kv.txn(txn).await.expect("a txn");
-    assert_eq!((answer.revision, answer.touched()), (before + 1, 3));
+    assert_eq!((answer.revision, answer.affected_keys()), (before + 1, 3));
     let row = get(kv, "b").await.expect("the row");
     assert_eq!(
         answer.results[3],
-        OpResult::Got(Some(row.clone())),
+        OpResult::Read(Some(row.clone())),
         "a get shows the row as it will be"
     );
     assert_eq!(row.mod_revision, answer.revision);
@@ -184,7 +184,7 @@ pub(super) async fn what_changes_nothing_makes_no_revision(subject: Subject) {
             .otherwise(get_op("a")),
     ] {
         let answer = kv.txn(txn.clone()).await.expect("a txn");
-        assert_eq!((answer.revision, answer.touched()), (revision, 0), "{txn:?}");
+        assert_eq!((answer.revision, answer.affected_keys()), (revision, 0), "{txn:?}");
     }
     assert_eq!(current(kv).await, revision);
     assert_eq!(put(kv, "b", "1").await, revision + 1);
@@ -225,7 +225,7 @@ pub(super) async fn created_and_deleted_was_never_there(subject: Subject) {
     let before = put(kv, "other", "x").await;
     let txn = || Txn::default().then(put_op("a", "1")).then(delete_op("a"));
     let answer = kv.txn(txn()).await.expect("a txn");
-    assert_eq!(answer.results, [OpResult::Touched(1), OpResult::Touched(1)]);
+    assert_eq!(answer.results, [OpResult::Affected(1), OpResult::Affected(1)]);
     assert_eq!(answer.revision, before, "nothing came of it");
     let answer = kv.txn(txn().then(put_op("b", "1"))).await.expect("a txn");
     assert_eq!(answer.revision, before + 1);
@@ -250,7 +250,7 @@ pub(super) async fn a_prefix_is_deleted_and_counted(subject: Subject) {
         prefix: b"\xff\xff".as_slice().into(),
     });
     let answer = kv.txn(txn).await.expect("a txn");
-    assert_eq!(answer.results, [OpResult::Touched(3), OpResult::Touched(1)]);
+    assert_eq!(answer.results, [OpResult::Affected(3), OpResult::Affected(1)]);
     let left = list(kv, RangeQuery::default()).await;
     assert_eq!(names(&left), [b"d".as_slice(), b"d0", b"e", b"\xff"]);
 }
@@ -263,7 +263,7 @@ pub(super) async fn the_empty_prefix_deletes_everything(subject: Subject) {
         last = put(kv, key, "x").await;
     }
     let answer = kv.txn(Txn::default().then(delete_prefix_op(""))).await.expect("a txn");
-    assert_eq!((answer.revision, answer.touched()), (last + 1, 3));
+    assert_eq!((answer.revision, answer.affected_keys()), (last + 1, 3));
     assert_eq!(list(kv, RangeQuery::default()).await, []);
 }
 

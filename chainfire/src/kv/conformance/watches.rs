@@ -240,9 +240,9 @@ pub(super) async fn only_the_prefix_is_watched(subject: Subject) {
 pub(super) async fn a_future_revision_is_not_watched(subject: Subject) {
     let kv = subject.kv.as_ref();
     let current = put(kv, "a", "1").await;
-    for asked in [current + 2, u64::MAX] {
-        let error = kv.watch("a".into(), asked).await.err();
-        assert_eq!(error, Some(KvError::FutureRevision { asked, current }));
+    for requested in [current + 2, u64::MAX] {
+        let error = kv.watch("a".into(), requested).await.err();
+        assert_eq!(error, Some(KvError::FutureRevision { requested, current }));
     }
 }
 

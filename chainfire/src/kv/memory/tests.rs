@@ -5,7 +5,7 @@ use futures::StreamExt;
 
 use super::MemoryKv;
 use crate::kv::conformance::{Compactable, Subject, differential};
-use crate::kv::{Kv, KvError, Limits, Revision};
+use crate::kv::{Kv, KvError, KvLimits, Revision};
 
 #[async_trait]
 impl Compactable for MemoryKv {
@@ -14,7 +14,7 @@ impl Compactable for MemoryKv {
     }
 }
 
-async fn start(limits: Limits) -> Subject {
+async fn start(limits: KvLimits) -> Subject {
     let kv = Arc::new(MemoryKv::new(limits));
     Subject::new(Arc::clone(&kv) as _, limits).with_compaction(kv)
 }
@@ -58,6 +58,9 @@ async fn a_watch_that_needs_what_was_forgotten_is_told_so() {
 
 #[test]
 fn the_future_cannot_be_forgotten() {
-    let expected = KvError::FutureRevision { asked: 1, current: 0 };
+    let expected = KvError::FutureRevision {
+        requested: 1,
+        current: 0,
+    };
     assert_eq!(MemoryKv::default().compact(1), Err(expected));
 }

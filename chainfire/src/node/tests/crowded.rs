@@ -7,17 +7,17 @@ use futures::future::join_all;
 use tokio::sync::watch;
 
 use super::{
-    Accepts, Client, ClientOptions, Cluster, PATIENCE, Server, Start, free_address, options, serving, start_node,
+    AcceptMode, Client, ClientOptions, Cluster, PATIENCE, Server, StartMode, free_address, options, serving, start_node,
 };
-use crate::kv::{Kv, Limits, Op, Txn};
-use crate::node::Store;
+use crate::kv::{Kv, KvLimits, Op, Txn};
+use crate::node::RaftKv;
 
 const WRITERS: usize = 8;
 /// Per writer.
 const LARGE_WRITES: usize = 4;
 
 /// Writes a value of this size and returns how long it took.
-async fn write(store: &Store, key: String, bytes: usize) -> Duration {
+async fn write(store: &RaftKv, key: String, bytes: usize) -> Duration {
     let begun = Instant::now();
     let put = Op::Put {
         key: key.into(),
@@ -34,7 +34,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
 
 #[tokio::test]
 async fn small_writes_do_not_queue_behind_large_ones() {
-    let limits = Limits::default();
+    let limits = KvLimits::default();
     let cluster = Cluster::start(limits).await;
     let mut found = Vec::new();
     // The leader and a follower.
@@ -79,8 +79,8 @@ async fn a_watch_that_is_a_little_behind_large_writes_is_not_overtaken() {
     let node = start_node(options(
         directory.path(),
         "127.0.0.1:1",
-        Start::Found,
-        Limits::default(),
+        StartMode::Bootstrap,
+        KvLimits::default(),
     ))
     .await;
     serving(&node).await;
@@ -108,15 +108,15 @@ fn members_replicate_while_the_threads_of_clients_do_nothing() {
         .unwrap();
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let addresses = [free_address(), free_address()];
-    let start = |index: usize, how: Start| {
-        let options = options(directories[index].path(), &addresses[index], how, Limits::default());
+    let start = |index: usize, how: StartMode| {
+        let options = options(directories[index].path(), &addresses[index], how, KvLimits::default());
         replication.block_on(start_node(options))
     };
-    let leader = start(0, Start::Found);
-    let _first = replication.block_on(Server::start(leader.clone(), &addresses[0], Accepts::Plain));
+    let leader = start(0, StartMode::Bootstrap);
+    let _first = replication.block_on(Server::start(leader.clone(), &addresses[0], AcceptMode::Plain));
     let (via, as_learner) = (vec![addresses[0].clone()], false);
-    let follower = start(1, Start::Join { via, as_learner });
-    let _second = clients.block_on(Server::start(follower, &addresses[1], Accepts::Plain));
+    let follower = start(1, StartMode::Join { via, as_learner });
+    let _second = clients.block_on(Server::start(follower, &addresses[1], AcceptMode::Plain));
 
     replication.block_on(async {
         let mut known = serving(&leader).await.raft().metrics();

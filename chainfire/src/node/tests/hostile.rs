@@ -8,18 +8,18 @@ use tonic::{Code, Request};
 
 use super::{Cluster, Node, options, serving, start_node};
 use crate::kv::conformance::PATIENCE;
-use crate::kv::{Consistency, Kv, KvError, Limits, Op, Txn};
+use crate::kv::{Consistency, Kv, KvError, KvLimits, Op, Txn};
 use crate::log::MAX_ENTRY_BYTES;
-use crate::node::Start;
+use crate::node::StartMode;
 use crate::proto::command::Command;
 use crate::proto::{self, raft_server::Raft};
 use crate::service::RaftService;
-use crate::state::{Answer, FEATURE_LEVEL};
-use crate::types::Commands;
+use crate::state::{CommandResult, FEATURE_LEVEL};
+use crate::types::EncodedCommands;
 use crate::wire::txn_to_command;
 
-async fn start(directory: &Path, how: Start) -> Node {
-    let node = start_node(options(directory, "127.0.0.1:1", how, Limits::default())).await;
+async fn start(directory: &Path, how: StartMode) -> Node {
+    let node = start_node(options(directory, "127.0.0.1:1", how, KvLimits::default())).await;
     let member = serving(&node).await;
     // Wait until the cluster is founded, too.
     while member.state().boundary().settings.cluster_id.is_empty() {
@@ -50,7 +50,7 @@ fn compared_anew() -> Option<Command> {
 }
 
 /// Writes commands to the log without checking them.
-async fn commit(node: &Node, commands: impl IntoIterator<Item = Option<Command>>) -> Vec<Answer> {
+async fn commit(node: &Node, commands: impl IntoIterator<Item = Option<Command>>) -> Vec<CommandResult> {
     let commands = commands.into_iter().map(|command| proto::Command { command }).collect();
     let batch = proto::CommandBatch {
         commands,
@@ -60,15 +60,20 @@ async fn commit(node: &Node, commands: impl IntoIterator<Item = Option<Command>>
     commit_bytes(node, batch).await
 }
 
-async fn commit_bytes(node: &Node, batch: Vec<u8>) -> Vec<Answer> {
+async fn commit_bytes(node: &Node, batch: Vec<u8>) -> Vec<CommandResult> {
     let member = serving(node).await;
-    member.raft().client_write(Commands(batch.into())).await.unwrap().data
+    member
+        .raft()
+        .client_write(EncodedCommands(batch.into()))
+        .await
+        .unwrap()
+        .data
 }
 
 #[tokio::test]
 async fn a_term_near_the_end_of_its_range_is_not_taken_over() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start(directory.path(), Start::Found).await;
+    let node = start(directory.path(), StartMode::Bootstrap).await;
     let member = serving(&node).await;
     let before = member.raft().metrics().borrow().current_term;
     let service = RaftService::new(node.clone());
@@ -108,7 +113,7 @@ async fn a_term_near_the_end_of_its_range_is_not_taken_over() {
 #[tokio::test]
 async fn a_leader_proposes_only_what_it_could_apply() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start(directory.path(), Start::Found).await;
+    let node = start(directory.path(), StartMode::Bootstrap).await;
     let member = serving(&node).await;
     let service = RaftService::new(node.clone());
     let beyond = proto::SetLevel {
@@ -132,16 +137,16 @@ async fn a_leader_proposes_only_what_it_could_apply() {
 #[tokio::test]
 async fn a_command_in_the_log_that_nobody_knows_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start(directory.path(), Start::Found).await;
+    let node = start(directory.path(), StartMode::Bootstrap).await;
     let before = serving(&node).await.state().revision();
     let answers = commit(&node, [put("a", 1), None, compared_anew(), put("b", 1)]).await;
-    let is_unknown: Vec<bool> = answers.iter().map(|answer| *answer == Answer::Unknown).collect();
+    let is_unknown: Vec<bool> = answers.iter().map(|answer| *answer == CommandResult::Unknown).collect();
     assert_eq!(is_unknown, [false, true, true, false]);
-    assert_eq!(commit_bytes(&node, vec![0xff]).await, [Answer::Unknown]);
+    assert_eq!(commit_bytes(&node, vec![0xff]).await, [CommandResult::Unknown]);
     assert_eq!(node.metrics().state.commands_unknown.get(), 3);
     node.shutdown().await;
 
-    let node = start(directory.path(), Start::Resume).await;
+    let node = start(directory.path(), StartMode::Resume).await;
     node.kv().put("c".into(), "v".into()).await.unwrap();
     assert_eq!(serving(&node).await.state().revision(), before + 3);
     node.shutdown().await;
@@ -150,10 +155,10 @@ async fn a_command_in_the_log_that_nobody_knows_changes_nothing() {
 #[tokio::test]
 async fn a_member_that_is_older_than_the_level_of_the_cluster_stops_instead_of_skipping() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start(directory.path(), Start::Found).await;
+    let node = start(directory.path(), StartMode::Bootstrap).await;
     let level = FEATURE_LEVEL + 1;
     let answers = commit(&node, [Some(Command::SetLevel(proto::SetLevel { level }))]).await;
-    assert_eq!(answers, [Answer::Level(level)]);
+    assert_eq!(answers, [CommandResult::FeatureLevel(level)]);
     let refused = node.kv().put("k".into(), "v".into()).await.unwrap_err();
     assert!(!matches!(refused, KvError::Malformed { .. }), "{refused}");
     node.shutdown().await;
@@ -192,7 +197,7 @@ async fn call_set_back(node: &Node, sender: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_that_is_falsely_called_set_back_goes_on_with_what_it_has() {
-    let cluster = Cluster::start(Limits::default()).await;
+    let cluster = Cluster::start(KvLimits::default()).await;
     let [(one, _), (two, _), (three, _)] = &cluster.members[..] else {
         panic!("three members");
     };

@@ -1,11 +1,11 @@
 //! Starting, refusing to start, repairing and changing members.
 
-use crate::kv::{Consistency, Kv, Limits};
+use crate::kv::{Consistency, Kv, KvLimits};
 use crate::node::membership::{self, MembershipError};
-use crate::node::{DirectoryError, Phase, Start, StartError};
-use crate::raft::timing::Timing;
-use crate::state::Boundary;
-use crate::transport::Accepts;
+use crate::node::{DirectoryError, NodePhase, StartError, StartMode};
+use crate::raft::timing::RaftTiming;
+use crate::state::EntryBoundary;
+use crate::transport::AcceptMode;
 
 use super::{Cluster, Metrics, Node, PATIENCE, Server, free_address, options, serving, start_node};
 use std::path::Path;
@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 const ADDRESS: &str = "127.0.0.1:1";
 
-async fn try_start(directory: &Path, start: Start) -> Result<Node, StartError> {
-    let options = options(directory, ADDRESS, start, Limits::default());
+async fn try_start(directory: &Path, start: StartMode) -> Result<Node, StartError> {
+    let options = options(directory, ADDRESS, start, KvLimits::default());
     Node::start(options, Arc::new(Metrics::default()), tokio::runtime::Handle::current()).await
 }
 
-async fn refused(directory: &Path, start: Start) -> StartError {
+async fn refused(directory: &Path, start: StartMode) -> StartError {
     match try_start(directory, start).await {
         Ok(node) => {
             node.shutdown().await;
@@ -29,7 +29,7 @@ async fn refused(directory: &Path, start: Start) -> StartError {
 }
 
 async fn found(directory: &Path) -> Node {
-    let node = start_node(options(directory, ADDRESS, Start::Found, Limits::default())).await;
+    let node = start_node(options(directory, ADDRESS, StartMode::Bootstrap, KvLimits::default())).await;
     serving(&node).await;
     node
 }
@@ -37,7 +37,7 @@ async fn found(directory: &Path) -> Node {
 #[tokio::test]
 async fn a_directory_without_identity_says_what_to_do() {
     let directory = tempfile::tempdir().unwrap();
-    let error = refused(directory.path(), Start::Resume).await.to_string();
+    let error = refused(directory.path(), StartMode::Resume).await.to_string();
     assert!(error.contains("--init") && error.contains("--join"), "{error}");
 }
 
@@ -45,7 +45,7 @@ async fn a_directory_without_identity_says_what_to_do() {
 async fn two_servers_do_not_share_a_directory() {
     let directory = tempfile::tempdir().unwrap();
     let node = found(directory.path()).await;
-    let error = refused(directory.path(), Start::Resume).await;
+    let error = refused(directory.path(), StartMode::Resume).await;
     assert!(
         matches!(error, StartError::Directory(DirectoryError::Locked { .. })),
         "{error}"
@@ -61,14 +61,14 @@ async fn a_directory_of_another_version_is_refused_and_left_alone() {
     let own = std::fs::read(&format).unwrap();
     for (text, other) in [("1\n", 1), ("7\n", 7)] {
         std::fs::write(&format, text).unwrap();
-        let error = refused(directory.path(), Start::Resume).await;
+        let error = refused(directory.path(), StartMode::Resume).await;
         assert!(
-            matches!(error, StartError::Directory(DirectoryError::OtherFormat { found, .. }) if found == other),
+            matches!(error, StartError::Directory(DirectoryError::UnsupportedFormat { found, .. }) if found == other),
             "{error}"
         );
     }
     std::fs::write(&format, own).unwrap();
-    try_start(directory.path(), Start::Resume)
+    try_start(directory.path(), StartMode::Resume)
         .await
         .unwrap()
         .shutdown()
@@ -84,7 +84,7 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
     }
     let before = serving(&node).await.state().boundary();
     node.shutdown().await;
-    let node = try_start(directory.path(), Start::Resume).await.unwrap();
+    let node = try_start(directory.path(), StartMode::Resume).await.unwrap();
     let member = serving(&node).await;
     let read = node.kv().get("k/49".into(), Consistency::Linearizable).await.unwrap();
     assert_eq!(read.kv.unwrap().mod_revision, 50);
@@ -93,7 +93,7 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
 }
 
 /// Writes 30 keys, some of which are in a snapshot, stops the member, and returns the metadata of the resulting state.
-async fn fill_and_stop(directory: &Path) -> Boundary {
+async fn fill_and_stop(directory: &Path) -> EntryBoundary {
     let node = found(directory).await;
     for index in 0..30 {
         node.kv().put(format!("k/{index}").into(), "v".into()).await.unwrap();
@@ -112,10 +112,10 @@ async fn a_lost_state_is_rebuilt_from_snapshot_and_log() {
     let before = fill_and_stop(directory.path()).await;
     std::fs::remove_dir_all(directory.path().join("state/gen-1")).unwrap();
     std::fs::write(directory.path().join("state/CURRENT"), "garbage").unwrap();
-    let node = try_start(directory.path(), Start::Resume).await.unwrap();
+    let node = try_start(directory.path(), StartMode::Resume).await.unwrap();
     let member = serving(&node).await;
     node.kv().get("k/1".into(), Consistency::Linearizable).await.unwrap();
-    assert!(member.repaired().is_some());
+    assert!(member.repair_reason().is_some());
     assert_eq!(member.state().boundary().digest, before.digest);
     assert_eq!(member.state().boundary().revision, 30);
     node.shutdown().await;
@@ -128,7 +128,7 @@ async fn a_damaged_log_of_a_lone_member_is_refused_with_the_remedy() {
     node.kv().put("k".into(), "v".into()).await.unwrap();
     node.shutdown().await;
     std::fs::remove_file(directory.path().join("watermark")).unwrap();
-    let error = refused(directory.path(), Start::Resume).await.to_string();
+    let error = refused(directory.path(), StartMode::Resume).await.to_string();
     assert!(error.contains("snapshot restore"), "{error}");
     assert!(directory.path().join("log").exists(), "nothing was moved");
 }
@@ -149,19 +149,19 @@ async fn the_last_voter_stays_and_strangers_are_unknown() {
         ..crate::proto::MemberAddRequest::default()
     };
     let other = membership::add(&member, &request).await.unwrap_err();
-    assert!(matches!(other, MembershipError::OtherCluster { .. }), "{other}");
+    assert!(matches!(other, MembershipError::ClusterMismatch { .. }), "{other}");
     node.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_removal_that_would_leave_no_quorum_is_refused() {
-    let cluster = Cluster::start(Limits::default()).await;
+    let cluster = Cluster::start(KvLimits::default()).await;
     let [(first, _), (second, _), (third, _)] = &cluster.members[..] else {
         panic!("three members");
     };
     let leader = serving(first).await;
     let (second_id, third_id) = (second.id(), third.id());
-    assert!(leader.leads());
+    assert!(leader.is_leader());
     third.shutdown().await;
     let error = membership::remove(&leader, second_id).await.unwrap_err();
     assert!(matches!(error, MembershipError::NoQuorum { .. }), "{error}");
@@ -188,11 +188,17 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
     let directory = tempfile::tempdir().unwrap();
     found(directory.path()).await.shutdown().await;
     let elsewhere = "127.0.0.1:2";
-    let alone = start_node(options(directory.path(), elsewhere, Start::Resume, Limits::default())).await;
+    let alone = start_node(options(
+        directory.path(),
+        elsewhere,
+        StartMode::Resume,
+        KvLimits::default(),
+    ))
+    .await;
     until_at(&alone, 1, elsewhere).await;
     alone.shutdown().await;
 
-    let mut cluster = Cluster::start(Limits::default()).await;
+    let mut cluster = Cluster::start(KvLimits::default()).await;
     let (node, server) = cluster.members.pop().unwrap();
     let (first, _) = &cluster.members[0];
     let (id, directory, address) = (node.id(), node.options().directory.clone(), free_address());
@@ -201,15 +207,15 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
         member_id: id,
         address: address.clone(),
     };
-    let copied = membership::relocate(&*serving(first).await, &request)
+    let copied = membership::change_address(&*serving(first).await, &request)
         .await
         .unwrap_err();
-    assert!(matches!(copied, MembershipError::StillThere { .. }), "{copied}");
+    assert!(matches!(copied, MembershipError::OldAddressActive { .. }), "{copied}");
 
     node.shutdown().await;
     server.stop().await;
-    let node = start_node(options(&directory, &address, Start::Resume, Limits::default())).await;
-    let server = Server::start(node.clone(), &address, Accepts::Plain).await.unwrap();
+    let node = start_node(options(&directory, &address, StartMode::Resume, KvLimits::default())).await;
+    let server = Server::start(node.clone(), &address, AcceptMode::Plain).await.unwrap();
     until_at(first, id, &address).await;
     // It learns this from the leader, which reaches it again.
     until_at(&node, id, &address).await;
@@ -218,11 +224,11 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
 
 #[tokio::test]
 async fn a_leader_whose_controller_stands_still_hands_over() {
-    let cluster = Cluster::start(Limits::default()).await;
+    let cluster = Cluster::start(KvLimits::default()).await;
     let stalled = serving(&cluster.members[0].0).await;
     let other = serving(&cluster.members[1].0).await;
-    assert!(stalled.leads());
-    stalled.contact().pulse();
+    assert!(stalled.is_leader());
+    stalled.contact().controller_tick();
     let mut metrics = other.raft().metrics();
     let handed_over = metrics.wait_for(|metrics| metrics.current_leader.is_some_and(|id| id != stalled.id()));
     let waited = tokio::time::timeout(std::time::Duration::from_secs(30), handed_over).await;
@@ -231,31 +237,31 @@ async fn a_leader_whose_controller_stands_still_hands_over() {
 
 #[tokio::test]
 async fn a_leader_without_a_quorum_confirms_no_address() {
-    let mut cluster = Cluster::start(Limits::default()).await;
+    let mut cluster = Cluster::start(KvLimits::default()).await;
     let leader = serving(&cluster.members[0].0).await;
     let request = crate::proto::MemberMoveRequest {
         cluster_id: String::new(),
         member_id: leader.id(),
         address: cluster.members[0].0.options().advertise.clone(),
     };
-    let confirmed = async { while membership::relocate(&leader, &request).await.is_err() {} };
+    let confirmed = async { while membership::change_address(&leader, &request).await.is_err() {} };
     tokio::time::timeout(PATIENCE, confirmed).await.unwrap();
     for (node, server) in cluster.members.drain(1..) {
         node.shutdown().await;
         server.stop().await;
     }
-    let unconfirmed = membership::relocate(&leader, &request).await.unwrap_err();
-    assert!(matches!(unconfirmed, MembershipError::UnderWay), "{unconfirmed}");
+    let unconfirmed = membership::change_address(&leader, &request).await.unwrap_err();
+    assert!(matches!(unconfirmed, MembershipError::InProgress), "{unconfirmed}");
 }
 
 #[tokio::test]
 async fn a_member_takes_another_pace_and_keeps_it_across_starts() {
     let directory = tempfile::tempdir().unwrap();
     let node = found(directory.path()).await;
-    let slow = Timing::default().at_pace(3);
-    node.set_pace(3);
+    let slow = RaftTiming::default().scaled(3);
+    node.set_timing_scale(3);
     let mut phase = node.phase();
-    let is_slow = |phase: &Phase| matches!(phase, Phase::Serving(member) if *member.timing() == slow);
+    let is_slow = |phase: &NodePhase| matches!(phase, NodePhase::Serving(member) if *member.timing() == slow);
     let reopened = tokio::time::timeout(std::time::Duration::from_secs(30), phase.wait_for(is_slow));
     assert!(reopened.await.is_ok_and(|phase| phase.is_ok()));
     let options = node.options().clone();

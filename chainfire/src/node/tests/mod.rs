@@ -12,24 +12,24 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Member, Node, NodeOptions, Start, Store};
+use super::{Member, Node, NodeOptions, RaftKv, StartMode};
 use crate::kv::conformance::{Compactable, PATIENCE, Subject, differential};
 use crate::kv::memory::MemoryKv;
-use crate::kv::{KvError, Limits, Revision};
+use crate::kv::{KvError, KvLimits, Revision};
 use crate::metrics::Metrics;
-use crate::raft::timing::Timing;
+use crate::raft::timing::RaftTiming;
 use crate::service::Server;
 use crate::tests::client::{Client, ClientOptions};
-use crate::transport::Accepts;
+use crate::transport::AcceptMode;
 
-fn options(directory: &Path, advertise: &str, start: Start, limits: Limits) -> NodeOptions {
+fn options(directory: &Path, advertise: &str, start: StartMode, limits: KvLimits) -> NodeOptions {
     NodeOptions {
         directory: directory.to_owned(),
         name: advertise.to_owned(),
         advertise: advertise.to_owned(),
         start,
         limits,
-        timing: Timing::default(),
+        timing: RaftTiming::default(),
         disk_reserve_bytes: 0,
         tls: None,
         shares_port: true,
@@ -45,7 +45,7 @@ async fn start_node(options: NodeOptions) -> Node {
 
 async fn serving(node: &Node) -> Arc<Member> {
     let mut phase = node.phase();
-    let serving = phase.wait_for(|phase| matches!(phase, super::Phase::Serving(_)));
+    let serving = phase.wait_for(|phase| matches!(phase, super::NodePhase::Serving(_)));
     tokio::time::timeout(PATIENCE, serving)
         .await
         .expect("serving in time")
@@ -54,21 +54,21 @@ async fn serving(node: &Node) -> Arc<Member> {
 }
 
 /// One member, used through the store that a program embeds.
-async fn alone(limits: Limits) -> Subject {
+async fn alone(limits: KvLimits) -> Subject {
     let directory = tempfile::tempdir().expect("a directory");
-    let node = start_node(options(directory.path(), "127.0.0.1:1", Start::Found, limits)).await;
+    let node = start_node(options(directory.path(), "127.0.0.1:1", StartMode::Bootstrap, limits)).await;
     serving(&node).await;
     Subject::new(Arc::new(node.kv()), limits)
         .with_compaction(Arc::new(node.kv()))
         .within((directory, node))
 }
 
-async fn in_memory(limits: Limits) -> Subject {
+async fn in_memory(limits: KvLimits) -> Subject {
     Subject::new(Arc::new(MemoryKv::new(limits)), limits)
 }
 
 #[async_trait]
-impl Compactable for Store {
+impl Compactable for RaftKv {
     async fn compact(&self, revision: Revision) -> Result<(), KvError> {
         self.member()?.state().compact(revision)
     }
@@ -89,7 +89,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(limits: Limits) -> Self {
+    async fn start(limits: KvLimits) -> Self {
         let mut members = Vec::new();
         let mut directories = Vec::new();
         let mut first = String::new();
@@ -98,15 +98,15 @@ impl Cluster {
             let address = free_address();
             let how = if first.is_empty() {
                 first.clone_from(&address);
-                Start::Found
+                StartMode::Bootstrap
             } else {
-                Start::Join {
+                StartMode::Join {
                     via: vec![first.clone()],
                     as_learner: false,
                 }
             };
             let node = start_node(options(directory.path(), &address, how, limits)).await;
-            let server = Server::start(node.clone(), &address, Accepts::Plain)
+            let server = Server::start(node.clone(), &address, AcceptMode::Plain)
                 .await
                 .expect("a server");
             members.push((node, server));
@@ -144,7 +144,7 @@ fn free_address() -> String {
 }
 
 /// Three members, used through a client that knows one follower.
-async fn through_a_follower(limits: Limits) -> Subject {
+async fn through_a_follower(limits: KvLimits) -> Subject {
     let cluster = Cluster::start(limits).await;
     let (follower, _) = cluster.members.last().expect("three members");
     let client = Client::new([&follower.options().advertise], ClientOptions::default()).expect("a client");

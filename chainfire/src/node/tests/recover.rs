@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::{Cluster, Node, Server, free_address, options, serving, start_node};
 use crate::kv::conformance::PATIENCE;
-use crate::kv::{Consistency, Kv, Limits, Txn};
-use crate::node::{RecoverError, Start, Survivor, finish_begun};
-use crate::transport::Accepts;
+use crate::kv::{Consistency, Kv, KvLimits, Txn};
+use crate::node::{ClusterRecovery, RecoverError, StartMode, resume_recovery};
+use crate::transport::AcceptMode;
 
 const ADDRESS: &str = "127.0.0.1:1";
 
@@ -33,7 +33,7 @@ async fn value(node: &Node, key: &'static str) -> Option<Bytes> {
 }
 
 async fn resume(directory: &Path) -> Node {
-    let node = start_node(options(directory, ADDRESS, Start::Resume, Limits::default())).await;
+    let node = start_node(options(directory, ADDRESS, StartMode::Resume, KvLimits::default())).await;
     serving(&node).await;
     node
 }
@@ -59,7 +59,7 @@ async fn check_goes_on(node: &Node, revision: u64, before: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_left_goes_on_as_a_cluster_of_its_own() {
-    let cluster = Cluster::start(Limits::default()).await;
+    let cluster = Cluster::start(KvLimits::default()).await;
     let (leader, _) = &cluster.members[0];
     put(leader, "kept", "1").await;
     let revision = put(leader, "changed", "1").await;
@@ -69,14 +69,14 @@ async fn a_member_that_is_left_goes_on_as_a_cluster_of_its_own() {
     let directory = left.options().directory.clone();
     left.shutdown().await;
 
-    let survivor = Survivor::of_member(&directory, Limits::default())
+    let survivor = ClusterRecovery::from_member(&directory, KvLimits::default())
         .await
         .expect("a survivor");
     assert_eq!(
         (survivor.cluster_id(), survivor.revision()),
         (before.as_str(), revision)
     );
-    let answering = survivor.answering(None).await.expect("members");
+    let answering = survivor.reachable_members(None).await.expect("members");
     assert_eq!(answering.len(), 2, "{answering:?}");
     survivor.recover("left", ADDRESS, changes()).expect("recovered");
 
@@ -93,26 +93,34 @@ async fn a_member_that_is_left_goes_on_as_a_cluster_of_its_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovery_that_was_interrupted_is_completed_and_nothing_starts_before() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start_node(options(directory.path(), ADDRESS, Start::Found, Limits::default())).await;
+    let node = start_node(options(
+        directory.path(),
+        ADDRESS,
+        StartMode::Bootstrap,
+        KvLimits::default(),
+    ))
+    .await;
     serving(&node).await;
     put(&node, "kept", "1").await;
     let before = node.member().expect("a member").cluster_id().to_owned();
     let revision = put(&node, "changed", "1").await;
     node.shutdown().await;
-    let survivor = Survivor::of_member(directory.path(), Limits::default()).await.unwrap();
+    let survivor = ClusterRecovery::from_member(directory.path(), KvLimits::default())
+        .await
+        .unwrap();
     survivor.recover("left", ADDRESS, changes()).unwrap();
     // Restore the state right before the last step.
     let snapshots = directory.path().join("snapshots");
     let written = std::fs::read_dir(&snapshots).unwrap().next().unwrap().unwrap().path();
     std::fs::rename(written, directory.path().join("recovered.snap")).unwrap();
-    let options = options(directory.path(), ADDRESS, Start::Resume, Limits::default());
+    let options = options(directory.path(), ADDRESS, StartMode::Resume, KvLimits::default());
     let metrics = std::sync::Arc::default();
     let error = Node::start(options, metrics, tokio::runtime::Handle::current())
         .await
         .unwrap_err();
     assert!(error.to_string().contains("run the recovery again"), "{error}");
-    assert!(finish_begun(directory.path()).unwrap().is_some());
-    assert!(finish_begun(directory.path()).unwrap().is_none());
+    assert!(resume_recovery(directory.path()).unwrap().is_some());
+    assert!(resume_recovery(directory.path()).unwrap().is_none());
     let node = resume(directory.path()).await;
     check_goes_on(&node, revision, &before).await;
     node.shutdown().await;
@@ -121,20 +129,26 @@ async fn a_recovery_that_was_interrupted_is_completed_and_nothing_starts_before(
 #[tokio::test]
 async fn a_directory_that_holds_nothing_or_something_is_left_alone() {
     let directory = tempfile::tempdir().unwrap();
-    let error = Survivor::of_member(directory.path(), Limits::default())
+    let error = ClusterRecovery::from_member(directory.path(), KvLimits::default())
         .await
         .unwrap_err();
     assert!(matches!(error, RecoverError::NoMember { .. }), "{error}");
-    assert!(finish_begun(directory.path()).unwrap().is_none());
+    assert!(resume_recovery(directory.path()).unwrap().is_none());
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
-    let error = Survivor::of_backup(Path::new("/nowhere"), directory.path()).unwrap_err();
+    let error = ClusterRecovery::from_backup(Path::new("/nowhere"), directory.path()).unwrap_err();
     assert!(matches!(error, RecoverError::Snapshot(_)), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_backup_goes_on_and_takes_members_in() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start_node(options(directory.path(), ADDRESS, Start::Found, Limits::default())).await;
+    let node = start_node(options(
+        directory.path(),
+        ADDRESS,
+        StartMode::Bootstrap,
+        KvLimits::default(),
+    ))
+    .await;
     serving(&node).await;
     let revision = put(&node, "kept", "1").await;
     // Each start begins a new term, so the term of the backup is later than the first term of a new cluster.
@@ -150,17 +164,17 @@ async fn a_restored_backup_goes_on_and_takes_members_in() {
     let (restored, joined) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let addresses = [free_address(), free_address()];
     crate::backup::restore(&backup, restored.path(), "restored", &addresses[0]).expect("restored");
-    let join = Start::Join {
+    let join = StartMode::Join {
         via: vec![addresses[0].clone()],
         as_learner: false,
     };
     let mut members = Vec::new();
     for (directory, address, how) in [
-        (&restored, &addresses[0], Start::Resume),
+        (&restored, &addresses[0], StartMode::Resume),
         (&joined, &addresses[1], join),
     ] {
-        let node = start_node(options(directory.path(), address, how, Limits::default())).await;
-        let server = Server::start(node.clone(), address, Accepts::Plain)
+        let node = start_node(options(directory.path(), address, how, KvLimits::default())).await;
+        let server = Server::start(node.clone(), address, AcceptMode::Plain)
             .await
             .expect("a server");
         serving(&node).await;

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::{Cluster, Node, Server, options, serving, start_node};
 use crate::kv::conformance::PATIENCE;
-use crate::kv::{Consistency, Kv, Limits};
-use crate::node::{Phase, Start, membership};
-use crate::transport::Accepts;
+use crate::kv::{Consistency, Kv, KvLimits};
+use crate::node::{NodePhase, StartMode, membership};
+use crate::transport::AcceptMode;
 
-const STOPS_WITHIN: Duration = Duration::from_secs(10);
+const STOPS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const A: usize = 0;
 const B: usize = 1;
@@ -27,7 +27,7 @@ struct Lab {
 
 impl Lab {
     async fn start() -> Self {
-        let Cluster { members, _directories } = Cluster::start(Limits::default()).await;
+        let Cluster { members, _directories } = Cluster::start(KvLimits::default()).await;
         Self {
             addresses: members
                 .iter()
@@ -50,8 +50,8 @@ impl Lab {
 
     async fn switch_on(&mut self, member: usize) {
         let (directory, address) = (self.directories[member].path(), &self.addresses[member]);
-        let node = start_node(options(directory, address, Start::Resume, Limits::default())).await;
-        let server = Server::start(node.clone(), address, Accepts::Plain)
+        let node = start_node(options(directory, address, StartMode::Resume, KvLimits::default())).await;
+        let server = Server::start(node.clone(), address, AcceptMode::Plain)
             .await
             .expect("a server");
         self.members[member] = Some((node, server));
@@ -82,7 +82,7 @@ impl Lab {
     async fn refuses(&self, member: usize) {
         let mut phase = self.node(member).phase();
         let refuses = phase.wait_for(|phase| match phase {
-            Phase::Down { problem } => problem.to_string().contains("reseeded"),
+            NodePhase::Down { problem } => problem.to_string().contains("reseeded"),
             _ => false,
         });
         let refuses = tokio::time::timeout(PATIENCE, refuses).await;
@@ -107,7 +107,7 @@ impl Lab {
         for _ in 0..2 {
             self.put(A, "busy").await;
             let new = serving(self.node(A)).await.state().boundary().applied;
-            while by.state().must_have(of) < new {
+            while by.state().recorded_sync_position(of) < new {
                 assert!(Instant::now() < deadline, "nobody says how far member {of} is");
                 self.put(A, "busy").await;
             }
@@ -162,7 +162,7 @@ async fn a_member_that_was_set_back_helps_nobody_to_forget() {
     for _ in 0..2 {
         lab.switch_on(B).await;
         lab.refuses(B).await;
-        let stopped = tokio::time::timeout(STOPS_WITHIN, lab.switch_off(B)).await;
+        let stopped = tokio::time::timeout(STOPS_TIMEOUT, lab.switch_off(B)).await;
         stopped.expect("stopped in time");
     }
 
@@ -201,7 +201,7 @@ async fn one_of_two_that_was_set_back_gets_from_the_other_what_it_lacks() {
     // The last step of making the third member a voter may still be under way.
     let removed = async {
         while let Err(error) = membership::remove(&leader, third).await {
-            assert!(matches!(error, membership::MembershipError::UnderWay), "{error}");
+            assert!(matches!(error, membership::MembershipError::InProgress), "{error}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

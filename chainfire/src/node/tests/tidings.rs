@@ -3,13 +3,13 @@
 use std::time::Instant;
 
 use super::{Cluster, serving};
-use crate::kv::{Kv, Limits};
+use crate::kv::{Kv, KvLimits};
 use crate::node::Node;
-use crate::raft::timing::Timing;
+use crate::raft::timing::RaftTiming;
 
 impl Cluster {
     fn leader(&self) -> &Node {
-        let leads = |node: &&Node| node.member().is_ok_and(|member| member.leads());
+        let leads = |node: &&Node| node.member().is_ok_and(|member| member.is_leader());
         self.members.iter().map(|(node, _)| node).find(leads).expect("a leader")
     }
 
@@ -40,7 +40,7 @@ async fn put(node: &Node, value: u64) {
 
 #[tokio::test]
 async fn of_a_lone_write_they_hear_long_before_the_next_heartbeat() {
-    let cluster = Cluster::start(Limits::default()).await;
+    let cluster = Cluster::start(KvLimits::default()).await;
     let mut waits = Vec::new();
     for value in 0..21 {
         put(cluster.leader(), value).await;
@@ -49,5 +49,8 @@ async fn of_a_lone_write_they_hear_long_before_the_next_heartbeat() {
         waits.push(begun.elapsed());
     }
     waits.sort();
-    assert!(waits[waits.len() / 2] < Timing::default().heartbeat / 4, "{waits:?}");
+    assert!(
+        waits[waits.len() / 2] < RaftTiming::default().heartbeat / 4,
+        "{waits:?}"
+    );
 }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::service::server;
-use crate::transport::Accepts;
+use crate::transport::AcceptMode;
 
 const SOON: Duration = Duration::from_secs(10);
 const SHORT: Duration = Duration::from_millis(100);
@@ -40,16 +40,16 @@ impl Port {
             .route("/", get(async || "here"))
             .route("/quiet", get(quiet));
         let stop = CancellationToken::new();
-        let patience = Patience {
-            first: allowed,
-            next: allowed,
+        let idle_timeouts = IdleTimeouts {
+            before_first_call: allowed,
+            between_calls: allowed,
         };
-        let port = server::Port {
-            accepts: Accepts::Plain,
+        let port = server::PortServer {
+            accepts: AcceptMode::Plain,
             app,
-            clients: limit,
-            patience,
-            client_threads: Some(tokio::runtime::Handle::current()),
+            max_clients: limit,
+            idle_timeouts,
+            client_runtime: Some(tokio::runtime::Handle::current()),
         };
         tokio::spawn(port.serve(listener, stop.clone()));
         Self { address, release, stop }
@@ -147,17 +147,17 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
     let address = listener.local_addr().unwrap();
     let (_keys, no_keys) = watch::channel(None);
     let stop = CancellationToken::new();
-    let patience = Patience {
-        first: LONG,
-        next: LONG,
+    let idle_timeouts = IdleTimeouts {
+        before_first_call: LONG,
+        between_calls: LONG,
     };
-    let accepts = Accepts::Both(no_keys);
-    let port = server::Port {
+    let accepts = AcceptMode::Both(no_keys);
+    let port = server::PortServer {
         accepts,
         app: axum::Router::new(),
-        clients: 100,
-        patience,
-        client_threads: None,
+        max_clients: 100,
+        idle_timeouts,
+        client_runtime: None,
     };
     let serving = port.serve(listener, stop.clone());
     tokio::spawn(serving);
@@ -173,8 +173,8 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
 #[tokio::test]
 async fn one_address_leaves_connections_for_the_others() {
     let (mut connections, stop) = (Connections::new(100), CancellationToken::new());
-    let mut busy = |address: &str| Some(connections.admit(address.parse().unwrap(), &stop)?.call());
-    let greedy: Vec<Call> = std::iter::from_fn(|| busy("10.0.0.1")).collect();
+    let mut busy = |address: &str| Some(connections.admit(address.parse().unwrap(), &stop)?.begin_call());
+    let greedy: Vec<ActiveCall> = std::iter::from_fn(|| busy("10.0.0.1")).collect();
     assert_eq!(greedy.len(), 50);
     assert!(busy("10.0.0.2").is_some());
 }

@@ -14,9 +14,9 @@ fn row(number: u8) -> Row {
 }
 
 /// A base with these rows and the matching metadata record.
-fn filled(directory: &Path, numbers: std::ops::Range<u8>) -> Base {
-    let base = Base::open(directory).unwrap();
-    let mut digest = Digest::default();
+fn filled(directory: &Path, numbers: std::ops::Range<u8>) -> BaseTree {
+    let base = BaseTree::open(directory).unwrap();
+    let mut digest = StateDigest::default();
     numbers
         .clone()
         .for_each(|number| digest.add(&key(number), &row(number)));
@@ -34,7 +34,7 @@ fn filled(directory: &Path, numbers: std::ops::Range<u8>) -> Base {
 fn rows_are_there_after_a_restart_and_a_scan_begins_and_ends_where_it_should() {
     let directory = tempfile::tempdir().unwrap();
     drop(filled(directory.path(), 0..10));
-    let base = Base::open(directory.path()).unwrap();
+    let base = BaseTree::open(directory.path()).unwrap();
     assert_eq!(base.verify().unwrap().keys, 10);
     assert_eq!(base.get(&key(3)).unwrap(), Some(row(3)));
     assert_eq!(base.get(&key(10)).unwrap(), None);
@@ -56,8 +56,8 @@ fn whatever_is_lost_altered_or_added_is_found_at_the_start() {
         filled(directory.path(), 0..10)
             .write(&[(key(number), harm)], None)
             .unwrap();
-        let refused = Base::open(directory.path()).unwrap().verify().unwrap_err();
-        assert!(matches!(refused, BaseError::Digest { .. }), "{refused}");
+        let refused = BaseTree::open(directory.path()).unwrap().verify().unwrap_err();
+        assert!(matches!(refused, BaseError::DigestMismatch { .. }), "{refused}");
     }
     let directory = tempfile::tempdir().unwrap();
     let base = filled(directory.path(), 0..10);

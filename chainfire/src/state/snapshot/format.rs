@@ -15,13 +15,13 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
-use super::super::row::{Digest, Row};
+use super::super::row::{Row, StateDigest};
 use super::SnapshotError;
 use crate::proto;
 
 const MAGIC: &[u8; 8] = b"CFSNAP\0\x01";
 const FORMAT: u32 = 1;
-const END: u32 = u32::MAX;
+const END_MARKER: u32 = u32::MAX;
 /// The maximum size of a part. It prevents a corrupted length from exhausting the memory.
 const MAX_PART_BYTES: u32 = 64 << 20;
 
@@ -58,7 +58,7 @@ fn write_temporary(
     };
     out.write_all(MAGIC).map_err(context)?;
     out.write_part(&header.encode_to_vec()).map_err(context)?;
-    let mut digest = Digest::default();
+    let mut digest = StateDigest::default();
     let mut count: u64 = 0;
     for row in rows {
         let (key, row) = row?;
@@ -67,7 +67,7 @@ fn write_temporary(
         out.write_part(&key).map_err(context)?;
         out.write_part(&row.encode()).map_err(context)?;
     }
-    if count != meta.keys || Digest::from_bytes(&meta.digest) != Some(digest) {
+    if count != meta.keys || StateDigest::from_bytes(&meta.digest) != Some(digest) {
         return Err(SnapshotError::Damaged {
             path: path.to_owned(),
             reason: format!(
@@ -76,7 +76,7 @@ fn write_temporary(
             ),
         });
     }
-    out.write_all(&END.to_be_bytes()).map_err(context)?;
+    out.write_all(&END_MARKER.to_be_bytes()).map_err(context)?;
     out.write_all(&count.to_be_bytes()).map_err(context)?;
     let HashingWriter { mut inner, hasher } = out;
     inner.write_all(&hasher.finalize()).map_err(context)?;
@@ -121,7 +121,7 @@ pub struct SnapshotReader {
     inner: BufReader<File>,
     hasher: Sha256,
     meta: proto::StateMeta,
-    digest: Digest,
+    digest: StateDigest,
     rows: u64,
     finished: bool,
 }
@@ -137,7 +137,7 @@ impl SnapshotReader {
             inner: BufReader::with_capacity(1 << 20, file),
             hasher: Sha256::new(),
             meta: proto::StateMeta::default(),
-            digest: Digest::default(),
+            digest: StateDigest::default(),
             rows: 0,
             finished: false,
         };
@@ -149,7 +149,7 @@ impl SnapshotReader {
         let header = reader.read_part()?.ok_or_else(|| reader.damaged("missing header"))?;
         let header = proto::SnapshotHeader::decode(header).map_err(|error| reader.damaged(error))?;
         if header.format > FORMAT {
-            return Err(SnapshotError::Newer {
+            return Err(SnapshotError::UnsupportedFormat {
                 path: path.to_owned(),
                 format: header.format,
             });
@@ -194,7 +194,7 @@ impl SnapshotReader {
         if u64::from_be_bytes(count) != self.rows || self.meta.keys != self.rows {
             return Err(self.damaged("row count mismatch"));
         }
-        if Digest::from_bytes(&self.meta.digest) != Some(self.digest) {
+        if StateDigest::from_bytes(&self.meta.digest) != Some(self.digest) {
             return Err(self.damaged("row digest mismatch"));
         }
         let mut rest = [0; 1];
@@ -210,7 +210,7 @@ impl SnapshotReader {
         let mut length = [0; 4];
         self.read_exact(&mut length)?;
         let length = u32::from_be_bytes(length);
-        if length == END {
+        if length == END_MARKER {
             return Ok(None);
         }
         if length > MAX_PART_BYTES {

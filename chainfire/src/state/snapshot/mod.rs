@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::read::State;
+use super::read::AppliedState;
 use super::row::Row;
 use crate::codec::CodecError;
 use crate::proto;
@@ -32,7 +32,7 @@ pub enum SnapshotError {
     #[error("{path} is not a ChainFire snapshot")]
     NotASnapshot { path: PathBuf },
     #[error("{path} was written by a newer version (format {format}): upgrade to read it")]
-    Newer { path: PathBuf, format: u32 },
+    UnsupportedFormat { path: PathBuf, format: u32 },
     #[error("{path} is damaged: {reason}")]
     Damaged { path: PathBuf, reason: String },
     #[error("the state could not be read: {0}")]
@@ -50,10 +50,10 @@ impl SnapshotFile {
     pub fn open_checked(path: &Path) -> Result<Self, SnapshotError> {
         let mut reader = SnapshotReader::open(path)?;
         while reader.next_row()?.is_some() {}
-        Self::of(path, reader.into_meta())
+        Self::open_with_meta(path, reader.into_meta())
     }
 
-    fn of(path: &Path, meta: proto::StateMeta) -> Result<Self, SnapshotError> {
+    fn open_with_meta(path: &Path, meta: proto::StateMeta) -> Result<Self, SnapshotError> {
         let context = |source| SnapshotError::Io {
             path: path.to_owned(),
             source,
@@ -91,11 +91,11 @@ impl SnapshotFile {
 
     /// Identifies the state, not the file: it is the same on every member.
     pub fn id(&self) -> String {
-        name_of(&self.meta)
+        snapshot_name(&self.meta)
     }
 }
 
-fn name_of(meta: &proto::StateMeta) -> String {
+fn snapshot_name(meta: &proto::StateMeta) -> String {
     let at = meta.applied.unwrap_or_default();
     format!("{:020}-{:020}-{}", at.index, at.term, at.leader)
 }
@@ -146,14 +146,14 @@ impl SnapshotStore {
         meta: proto::StateMeta,
         rows: impl Iterator<Item = Result<(Bytes, Row), SnapshotError>>,
     ) -> Result<SnapshotFile, SnapshotError> {
-        let path = Self::path_of(&self.directory, &meta);
+        let path = Self::snapshot_path(&self.directory, &meta);
         write_file(&path, &meta, rows)?;
-        SnapshotFile::of(&path, meta)
+        SnapshotFile::open_with_meta(&path, meta)
     }
 
     /// Takes a snapshot of the current state for a backup. The file is already unlinked and disappears with its last
     /// reader.
-    pub fn create_unnamed(&self, state: &State) -> Result<SnapshotFile, SnapshotError> {
+    pub fn create_unlinked(&self, state: &AppliedState) -> Result<SnapshotFile, SnapshotError> {
         let path = self
             .directory
             .join(uuid::Uuid::new_v4().to_string())
@@ -161,14 +161,14 @@ impl SnapshotStore {
         let pinned = state.pin(0)?;
         let meta = pinned.boundary().to_meta();
         write_file(&path, &meta, pinned.rows().map(|row| row.map_err(SnapshotError::from)))?;
-        let file = SnapshotFile::of(&path, meta);
+        let file = SnapshotFile::open_with_meta(&path, meta);
         std::fs::remove_file(&path).map_err(|source| SnapshotError::Io { path, source })?;
         file
     }
 
     /// The path for a snapshot of this state.
-    pub fn path_of(directory: &Path, meta: &proto::StateMeta) -> PathBuf {
-        directory.join(name_of(meta)).with_extension(SUFFIX)
+    pub fn snapshot_path(directory: &Path, meta: &proto::StateMeta) -> PathBuf {
+        directory.join(snapshot_name(meta)).with_extension(SUFFIX)
     }
 
     /// Creates a temporary file for a snapshot that is being received. It is used only once it is
@@ -189,9 +189,9 @@ impl SnapshotStore {
     /// Verifies a received file and gives it its final name.
     pub fn adopt(&self, received: &Path) -> Result<SnapshotFile, SnapshotError> {
         let checked = SnapshotFile::open_checked(received)?;
-        let path = Self::path_of(&self.directory, &checked.meta);
+        let path = Self::snapshot_path(&self.directory, &checked.meta);
         persist_as(received, &path)?;
-        SnapshotFile::of(&path, checked.meta)
+        SnapshotFile::open_with_meta(&path, checked.meta)
     }
 
     /// Deletes all other snapshots.

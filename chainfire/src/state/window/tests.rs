@@ -8,9 +8,9 @@ type Rows = BTreeMap<Key, Row>;
 
 /// A window and its expected content at each revision.
 struct Site {
-    window: Window,
+    window: HistoryWindow,
     history: Vec<Rows>,
-    begun: Option<Flush>,
+    begun: Option<FlushStep>,
     stored: bool,
     _directory: tempfile::TempDir,
 }
@@ -18,9 +18,9 @@ struct Site {
 impl Site {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let base = Arc::new(Base::open(directory.path()).unwrap());
+        let base = Arc::new(BaseTree::open(directory.path()).unwrap());
         Self {
-            window: Window::new(base, Boundary::default()),
+            window: HistoryWindow::new(base, EntryBoundary::default()),
             history: vec![Rows::new()],
             begun: None,
             stored: false,
@@ -54,9 +54,9 @@ impl Site {
             return;
         }
         self.window.push(revision, changed);
-        self.window.close_entry(Boundary {
+        self.window.close_entry(EntryBoundary {
             revision,
-            ..Boundary::default()
+            ..EntryBoundary::default()
         });
         self.history.push(rows);
     }

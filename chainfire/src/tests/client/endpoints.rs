@@ -21,7 +21,7 @@ struct Endpoint {
 
 /// The member chosen for an attempt.
 #[derive(Debug, Clone)]
-pub(super) struct Chosen<'a> {
+pub(super) struct SelectedEndpoint<'a> {
     index: usize,
     pub(super) address: &'a str,
     pub(super) channel: Channel,
@@ -58,13 +58,13 @@ impl Endpoints {
         self.all.iter().map(|endpoint| endpoint.address.as_str())
     }
 
-    pub(super) fn preferred(&self) -> Chosen<'_> {
+    pub(super) fn preferred(&self) -> SelectedEndpoint<'_> {
         self.at(self.preferred.load(Ordering::Relaxed))
     }
 
-    pub(super) fn at(&self, index: usize) -> Chosen<'_> {
+    pub(super) fn at(&self, index: usize) -> SelectedEndpoint<'_> {
         let endpoint = &self.all[index];
-        Chosen {
+        SelectedEndpoint {
             index,
             address: &endpoint.address,
             channel: endpoint.channel.clone(),
@@ -73,7 +73,7 @@ impl Endpoints {
 
     /// Makes the next member the preferred one. If many calls fail on the same member at once, only the first one
     /// changes the preference.
-    pub(super) fn move_on_from(&self, failed: &Chosen<'_>) {
+    pub(super) fn rotate_from(&self, failed: &SelectedEndpoint<'_>) {
         let next = (failed.index + 1) % self.all.len();
         let _ = self
             .preferred
@@ -93,11 +93,11 @@ mod tests {
     async fn calls_that_fail_together_move_on_once() {
         let endpoints = endpoints(&["a:1", "b:1", "c:1"]).expect("endpoints");
         let (one, other) = (endpoints.preferred(), endpoints.preferred());
-        endpoints.move_on_from(&one);
-        endpoints.move_on_from(&other);
+        endpoints.rotate_from(&one);
+        endpoints.rotate_from(&other);
         assert_eq!(endpoints.preferred().address, "b:1");
         for expected in ["c:1", "a:1"] {
-            endpoints.move_on_from(&endpoints.preferred());
+            endpoints.rotate_from(&endpoints.preferred());
             assert_eq!(endpoints.preferred().address, expected);
         }
     }

@@ -5,8 +5,8 @@
 //! was changed; otherwise the call fails with [`KvError::OutcomeUnknown`]. A write must never be retried on a guess,
 //! because it could then be carried out twice.
 
-mod attempts;
 mod endpoints;
+mod retry;
 mod watch;
 
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use endpoints::Endpoints;
 use prost::Message;
 
 use crate::kv::{
-    Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Revision, Txn, TxnAnswer, Value, WatchStream,
+    Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Revision, Txn, TxnResult, Value, WatchStream,
 };
 use crate::proto;
 use crate::proto::kv_client::KvClient;
 use crate::transport::{AddressError, ConnectOptions};
-use crate::wire::{CallKind, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, get_request};
+use crate::wire::{CallKind, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, get_request};
 
 /// The timeouts of a client.
 #[derive(Debug, Clone)]
@@ -74,7 +74,7 @@ impl Client {
 
 fn kv_client(channel: tonic::transport::Channel) -> KvClient<tonic::transport::Channel> {
     KvClient::new(channel)
-        .max_decoding_message_size(MAX_ANSWER_BYTES)
+        .max_decoding_message_size(MAX_RESPONSE_BYTES)
         .max_encoding_message_size(MAX_REQUEST_BYTES)
 }
 
@@ -93,7 +93,7 @@ fn check_request_size(request: &impl Message) -> Result<(), KvError> {
 
 #[async_trait]
 impl Kv for Client {
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
         let request = get_request(key, consistency);
         check_request_size(&request)?;
         let response = self
@@ -105,7 +105,7 @@ impl Kv for Client {
         Ok(response.into())
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         let request = proto::RangeRequest::from(query);
         check_request_size(&request)?;
         let response = self
@@ -117,7 +117,7 @@ impl Kv for Client {
         Ok(response.into())
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         let request = proto::TxnRequest::from(txn);
         check_request_size(&request)?;
         let response = self
@@ -127,7 +127,7 @@ impl Kv for Client {
             })
             .await?;
         // The transaction was carried out, but this version cannot read the response.
-        TxnAnswer::try_from(response).map_err(|error| KvError::OutcomeUnknown {
+        TxnResult::try_from(response).map_err(|error| KvError::OutcomeUnknown {
             reason: format!("invalid response: {error}"),
         })
     }

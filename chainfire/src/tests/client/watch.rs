@@ -9,18 +9,18 @@ use futures::{StreamExt, stream};
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::attempts::Pauses;
+use super::retry::RetryBackoff;
 use super::{Client, check_request_size, kv_client};
 use crate::kv::{Key, KvError, Revision, WatchBatch, WatchStream};
 use crate::proto;
 use crate::wire::{CallKind, error_from_status};
 
 /// A connection that lasted this long counts as working, even if no change arrived.
-const GOOD_CONNECTION: Duration = Duration::from_secs(1);
+const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
 /// The watch gives up after this many consecutive resumptions without progress, because the next change apparently
 /// makes it fail.
-const FRUITLESS_RESUMES: u32 = 100;
+const MAX_STALLED_RESUMES: u32 = 100;
 
 pub(super) async fn open(client: Client, prefix: Key, from: Revision) -> Result<WatchStream, KvError> {
     let request = proto::WatchRequest {
@@ -36,8 +36,8 @@ pub(super) async fn open(client: Client, prefix: Key, from: Revision) -> Result<
         next: first.next_revision,
         responses: Some(responses),
         opened: Instant::now(),
-        fruitless: 0,
-        pauses: Pauses::default(),
+        stalled_resumes: 0,
+        backoff: RetryBackoff::default(),
     };
     let rest = stream::unfold(Some(watch), ResumingWatch::step);
     Ok(stream::once(async { Ok(first) }).chain(rest).boxed())
@@ -53,7 +53,7 @@ impl Client {
         or_retry: impl Fn(&KvError) -> bool,
     ) -> Result<(WatchBatch, Streaming<proto::WatchResponse>), KvError> {
         let opened = self
-            .call_within(timeout, CallKind::Read, or_retry, |channel| {
+            .call_with_timeout(timeout, CallKind::Read, or_retry, |channel| {
                 let request = request.clone();
                 async move {
                     let mut responses = kv_client(channel).watch(request).await?.into_inner();
@@ -76,8 +76,8 @@ struct ResumingWatch {
     responses: Option<Streaming<proto::WatchResponse>>,
     opened: Instant,
     /// The resumptions since the last progress, and the pauses between them.
-    fruitless: u32,
-    pauses: Pauses,
+    stalled_resumes: u32,
+    backoff: RetryBackoff,
 }
 
 impl ResumingWatch {
@@ -103,7 +103,7 @@ impl ResumingWatch {
             };
             let error = match responses.message().await {
                 Ok(Some(response)) => {
-                    self.made_progress();
+                    self.reset_backoff();
                     return response.try_into();
                 }
                 Ok(None) => KvError::Unavailable {
@@ -111,23 +111,23 @@ impl ResumingWatch {
                 },
                 Err(status) => error_from_status(&status, CallKind::Read),
             };
-            self.cut_off(error)?;
+            self.on_disconnect(error)?;
         }
     }
 
-    fn made_progress(&mut self) {
-        self.fruitless = 0;
-        self.pauses = Pauses::default();
+    fn reset_backoff(&mut self) {
+        self.stalled_resumes = 0;
+        self.backoff = RetryBackoff::default();
     }
 
     /// Records that the watch was disconnected. Returns the error if the watch cannot resume.
-    fn cut_off(&mut self, error: KvError) -> Result<(), KvError> {
+    fn on_disconnect(&mut self, error: KvError) -> Result<(), KvError> {
         self.responses = None;
-        if self.opened.elapsed() >= GOOD_CONNECTION {
-            self.made_progress();
+        if self.opened.elapsed() >= MIN_STABLE_DURATION {
+            self.reset_backoff();
         }
-        self.fruitless += 1;
-        if !error.is_retryable() || self.fruitless > FRUITLESS_RESUMES {
+        self.stalled_resumes += 1;
+        if !error.is_retryable() || self.stalled_resumes > MAX_STALLED_RESUMES {
             return Err(error);
         }
         tracing::debug!(%error, next = self.next, "watch interrupted; resuming");
@@ -136,8 +136,8 @@ impl ResumingWatch {
 
     async fn resume(&mut self) -> Result<WatchBatch, KvError> {
         // Resume immediately the first time: the member may have shut down properly.
-        if self.fruitless > 1 {
-            tokio::time::sleep(self.pauses.next()).await;
+        if self.stalled_resumes > 1 {
+            tokio::time::sleep(self.backoff.next()).await;
         }
         let request = proto::WatchRequest {
             prefix: self.prefix.clone(),

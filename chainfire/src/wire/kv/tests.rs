@@ -34,17 +34,17 @@ fn an_answer_survives_the_way_there_and_back() {
         mod_revision: 2,
         version: 3,
     };
-    let answer = TxnAnswer {
+    let answer = TxnResult {
         succeeded: true,
         revision: 9,
         results: vec![
-            OpResult::Touched(7),
-            OpResult::Got(None),
-            OpResult::Got(Some(kv.clone())),
+            OpResult::Affected(7),
+            OpResult::Read(None),
+            OpResult::Read(Some(kv.clone())),
         ],
     };
     assert_eq!(
-        TxnAnswer::try_from(proto::TxnResponse::from(answer.clone())),
+        TxnResult::try_from(proto::TxnResponse::from(answer.clone())),
         Ok(answer)
     );
     let batch = WatchBatch {

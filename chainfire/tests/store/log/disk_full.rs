@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use chainfire::log::{FailureKind, LogOptions, LogStore};
+use chainfire::log::{LogFailureKind, LogOptions, LogStore};
 use openraft::storage::RaftLogStorage;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -49,7 +49,7 @@ async fn writer() {
             }
         }
         let failure = store.last_failure().unwrap();
-        assert_eq!(failure.kind, FailureKind::DiskFull, "{failure}");
+        assert_eq!(failure.kind, LogFailureKind::DiskFull, "{failure}");
         assert!(store.save_committed(None).await.is_ok());
         // Still read, while nothing can be written.
         assert_eq!(all_entries(&mut store).await[..written.len()], written);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use chainfire::log::{FailureKind, MAX_ENTRY_BYTES, OpenError, Rollback};
+use chainfire::log::{LogFailureKind, MAX_ENTRY_BYTES, OpenError, RollbackEvidence};
 use chainfire::types::Vote;
 use openraft::storage::RaftLogStorage;
 
@@ -80,7 +80,7 @@ async fn a_format_that_cannot_be_read_or_is_missing_is_refused() {
 }
 
 /// The evidence with which a log is refused as older than it was.
-fn rollback(site: &Site) -> Rollback {
+fn rollback(site: &Site) -> RollbackEvidence {
     match site.open().unwrap_err() {
         OpenError::RolledBack { evidence, .. } => evidence,
         other => panic!("refused for another reason: {other}"),
@@ -106,7 +106,7 @@ async fn a_log_restored_from_an_old_copy_is_refused() {
     append(&mut store, vec![entry(1, 2)]).await.unwrap();
     drop(store);
     restore();
-    let Rollback::Regressed { what, .. } = rollback(&site) else {
+    let RollbackEvidence::Regressed { what, .. } = rollback(&site) else {
         panic!()
     };
     assert_eq!(what, "the last entry");
@@ -118,7 +118,7 @@ async fn a_log_restored_from_an_old_copy_is_refused() {
     store.save_vote(&Vote::new(4, 2)).await.unwrap();
     drop(store);
     restore();
-    let Rollback::Regressed { what, .. } = rollback(&site) else {
+    let RollbackEvidence::Regressed { what, .. } = rollback(&site) else {
         panic!()
     };
     assert_eq!(what, "the vote");
@@ -134,7 +134,7 @@ async fn an_emptied_directory_is_not_taken_for_a_new_one() {
     fs::remove_dir_all(site.directory()).unwrap();
     assert!(matches!(
         rollback(&site),
-        Rollback::Regressed {
+        RollbackEvidence::Regressed {
             what: "the last entry",
             ..
         }
@@ -152,9 +152,9 @@ async fn a_lost_watermark_is_refused_unless_the_log_is_new() {
     drop(store);
     let kept = fs::read(site.watermark()).unwrap();
     fs::remove_file(site.watermark()).unwrap();
-    assert_eq!(rollback(&site), Rollback::WatermarkMissing);
+    assert_eq!(rollback(&site), RollbackEvidence::WatermarkMissing);
     fs::write(site.watermark(), [0; 8192]).unwrap();
-    assert_eq!(rollback(&site), Rollback::WatermarkUnreadable);
+    assert_eq!(rollback(&site), RollbackEvidence::WatermarkUnreadable);
     fs::write(site.watermark(), kept).unwrap();
     assert_eq!(all_entries(&mut site.open().unwrap()).await, [entry(1, 0)]);
 }
@@ -210,7 +210,7 @@ async fn an_entry_above_the_limit_is_refused_before_it_is_written() {
         .unwrap_err();
     assert!(error.to_string().contains("4194305 bytes"), "{error}");
     assert_eq!(store.bytes_on_disk(), before);
-    assert_eq!(store.last_failure().unwrap().kind, FailureKind::TooLarge);
+    assert_eq!(store.last_failure().unwrap().kind, LogFailureKind::TooLarge);
     // The node stops here; nothing may be written behind its back.
     assert!(append(&mut store, vec![entry(1, 1)]).await.is_err());
     drop(store);
@@ -226,7 +226,7 @@ async fn orders_that_contradict_the_log_stop_it() {
     let mut store = site.open().unwrap();
     append(&mut store, vec![entry(1, 0)]).await.unwrap();
     assert!(append(&mut store, vec![entry(1, 5)]).await.is_err());
-    assert_eq!(store.last_failure().unwrap().kind, FailureKind::Io);
+    assert_eq!(store.last_failure().unwrap().kind, LogFailureKind::Io);
     drop(store);
     assert_eq!(all_entries(&mut site.open().unwrap()).await, [entry(1, 0)]);
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use chainfire::log::{LogOptions, LogStore, OpenError};
-use chainfire::types::{Commands, Entry, LogId, StorageError};
+use chainfire::types::{EncodedCommands, Entry, LogId, StorageError};
 use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
 
@@ -92,7 +92,7 @@ pub fn sized_entry(term: u64, index: u64, bytes: usize) -> Entry {
         .collect();
     Entry {
         log_id: log_id(term, index),
-        payload: EntryPayload::Normal(Commands(Bytes::from(content))),
+        payload: EntryPayload::Normal(EncodedCommands(Bytes::from(content))),
     }
 }
 

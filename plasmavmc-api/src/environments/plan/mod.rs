@@ -9,29 +9,29 @@ mod render;
 
 use std::collections::BTreeSet;
 
-use plasmavmc_core::admission::Admitter;
-use plasmavmc_core::environments::plan::{self, After, GoneVm, Power, Script};
+use plasmavmc_core::admission::AdmissionControl;
+use plasmavmc_core::environments::plan::{self, PlannedScript, PowerChange, Prerequisite, VmDeletion};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, PlanEnvironmentRequest, PlannedChange, PullImageRequest, UpdateNetworkRequest,
 };
-use plasmavmc_types::{Checks, EnvironmentObject, ImageName, Role, ShortName, VmId};
+use plasmavmc_types::{EnvironmentObject, ImageName, Role, ShortName, Validator, VmId};
 
-use super::outside::Outside;
+use super::effects::ApplyEffects;
 use crate::backend::Backend;
 use crate::error::ApiError;
-use crate::vms::create::spec_in;
-use crate::vms::hear_of_bridges;
+use crate::vms::create::request_spec;
+use crate::vms::wait_for_bridges;
 
 /// The most objects and scripts of one environment: its record has to fit into the store.
-const MOST_OBJECTS: usize = 1000;
-const MOST_SCRIPTS: usize = 2000;
+const MAX_OBJECTS: usize = 1000;
+const MAX_SCRIPTS: usize = 2000;
 
 /// The changes of an environment.
-pub struct Plan {
+pub struct RenderedPlan {
     pub name: ShortName,
-    pub changes: Vec<Change>,
+    pub changes: Vec<RenderedChange>,
     pub unchanged: u32,
     pub digest: String,
     /// What it will have created.
@@ -40,43 +40,43 @@ pub struct Plan {
     pub notes: Vec<String>,
 }
 
-pub struct Change {
-    pub shown: PlannedChange,
-    pub work: Work,
-    pub after: Vec<After>,
+pub struct RenderedChange {
+    pub summary: PlannedChange,
+    pub action: ApiAction,
+    pub after: Vec<Prerequisite>,
 }
 
 /// What is to be done.
-pub enum Work {
-    Pull(PullImageRequest),
+pub enum ApiAction {
+    PullImage(PullImageRequest),
     CreateNetwork(api::Network),
     UpdateNetwork(UpdateNetworkRequest),
-    CreateVm(Box<NewVm>),
-    UpdateVm(Box<ChangedVm>),
+    CreateVm(Box<CreateVmAction>),
+    UpdateVm(Box<UpdateVmAction>),
     /// Deletes this VM with its disks first.
-    RebuildVm(GoneVm, Box<NewVm>),
-    Run(Box<Script>),
-    DeleteVm(GoneVm),
+    RebuildVm(VmDeletion, Box<CreateVmAction>),
+    RunScript(Box<PlannedScript>),
+    DeleteVm(VmDeletion),
     DeleteNetwork(ShortName),
     DeleteImage(ImageName),
 }
 
-pub struct NewVm {
+pub struct CreateVmAction {
     pub id: VmId,
     pub request: CreateVmRequest,
     /// The request without the addresses that were free when this was planned.
     pub declared: CreateVmRequest,
 }
 
-pub struct ChangedVm {
+pub struct UpdateVmAction {
     pub id: VmId,
     pub generation: u64,
     /// `None`: it only has to be started or restarted.
-    pub wanted: Option<api::VmSpec>,
-    pub power: Power,
+    pub desired: Option<api::VmSpec>,
+    pub power: PowerChange,
 }
 
-impl Work {
+impl ApiAction {
     /// Deletions begin when everything else has succeeded: first VMs, then what they used.
     pub fn stage(&self) -> u8 {
         match self {
@@ -87,10 +87,10 @@ impl Work {
     }
 }
 
-impl Plan {
-    pub fn shown(&self) -> api::EnvironmentPlan {
+impl RenderedPlan {
+    pub fn to_api(&self) -> api::EnvironmentPlan {
         api::EnvironmentPlan {
-            changes: self.changes.iter().map(|change| change.shown.clone()).collect(),
+            changes: self.changes.iter().map(|change| change.summary.clone()).collect(),
             unchanged: self.unchanged,
             digest: self.digest.clone(),
             notes: self.notes.clone(),
@@ -105,14 +105,14 @@ fn missing(field: &str) -> ApiError {
     }
 }
 
-fn refuse_many(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
-    let mut checks = Checks::of("environment");
+fn check_size_limits(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
+    let mut checks = Validator::new("environment");
     let objects = declared.images.len() + declared.networks.len() + declared.vms.len();
-    checks.require_at_most("vms", objects, MOST_OBJECTS);
+    checks.require_at_most("vms", objects, MAX_OBJECTS);
     let scripts = declared.vms.iter().map(|vm| vm.scripts.len()).sum();
-    checks.require_at_most("scripts", scripts, MOST_SCRIPTS);
+    checks.require_at_most("scripts", scripts, MAX_SCRIPTS);
     for (at, declared) in declared.vms.iter().enumerate() {
-        if let Some(Err(invalid)) = declared.vm.as_ref().map(spec_in) {
+        if let Some(Err(invalid)) = declared.vm.as_ref().map(request_spec) {
             checks.take::<()>(&format!("vms[{at}]"), Err(invalid));
         }
     }
@@ -122,29 +122,33 @@ fn refuse_many(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
 pub async fn plan(
     backend: &Backend,
     role: Role,
-    outside: &dyn Outside,
+    effects: &dyn ApplyEffects,
     request: &PlanEnvironmentRequest,
-) -> Result<Plan, ApiError> {
+) -> Result<RenderedPlan, ApiError> {
     let declared = request.environment.as_ref().ok_or_else(|| missing("environment"))?;
     let _permit = backend.plan_permit()?;
-    refuse_many(declared)?;
-    let name = name_of(declared)?;
+    check_size_limits(declared)?;
+    let name = parse_name(declared)?;
     backend.catch_up().await?;
     let vms = declared.vms.iter().filter_map(|vm| vm.vm.as_ref());
     let nics: Vec<api::Nic> = vms.flat_map(|vm| &vm.nics).cloned().collect();
-    hear_of_bridges(backend, &nics).await;
-    let expected = declared.images.iter().map(|image| outside.expected(image)).collect();
+    wait_for_bridges(backend, &nics).await;
+    let expected = declared
+        .images
+        .iter()
+        .map(|image| effects.preview_pull(image))
+        .collect();
     let voters = *backend.voters.borrow();
     // A large plan takes seconds, and while the cache is locked, this host sees no change. So it is made from a copy.
-    let turn = std::sync::Arc::clone(&backend.planning).lock_owned().await;
+    let guard = std::sync::Arc::clone(&backend.plan_lock).lock_owned().await;
     let (view, scope, request) = (
         backend.cache.read(ClusterView::clone),
         backend.scope.clone(),
         request.clone(),
     );
     let planned = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        let admitter = Admitter {
+        let _guard = guard;
+        let admitter = AdmissionControl {
             scope: &scope,
             role,
             voters,
@@ -158,8 +162,8 @@ pub async fn plan(
         .map_err(|stopped| ApiError::Internal(stopped.to_string()))?
 }
 
-fn name_of(declared: &DeclaredEnvironment) -> Result<ShortName, ApiError> {
-    let mut checks = Checks::of("environment");
+fn parse_name(declared: &DeclaredEnvironment) -> Result<ShortName, ApiError> {
+    let mut checks = Validator::new("environment");
     let name = checks.take("name", ShortName::new(declared.name.as_str()));
     checks.finish(name)?.ok_or_else(|| missing("name"))
 }

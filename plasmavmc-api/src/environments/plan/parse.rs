@@ -3,25 +3,28 @@
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::admission::{AdmissionError, NewVm};
 use plasmavmc_core::environments::plan::{
-    Declaration, DeclaredImage, DeclaredNetwork, DeclaredScript, DeclaredVm, Reference, Relation, Requests, Update,
+    Declaration, DeclaredImage, DeclaredNetwork, DeclaredReference, DeclaredScript, DeclaredVm, PlannedUpdate,
+    RequestConverter, VmRelation,
 };
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateVmRequest, PlanEnvironmentRequest, PullImageRequest};
-use plasmavmc_types::{Checks, ImageName, Invalid, Network, Nic, PowerWanted, ShortName, VmId, VmName, VmRef, VmSpec};
+use plasmavmc_types::{
+    DesiredPower, ImageName, Network, Nic, ShortName, ValidationError, Validator, VmId, VmName, VmRef, VmSpec,
+};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use crate::error::ApiError;
-use crate::images::Expected;
+use crate::images::ExpectedImage;
 use crate::networks;
-use crate::vms::create::{label, parse_new, spec_in};
+use crate::vms::create::{add_scope_label, parse_new_vm, request_spec};
 use crate::vms::update::parse_update;
 
-const USUAL_TRIES: u32 = 3;
-const MOST_TRIES: u32 = 100;
-const USUAL_S: u32 = 600;
-const LONGEST_S: u32 = 24 * 3600;
+const DEFAULT_TRIES: u32 = 3;
+const MAX_TRIES: u32 = 100;
+const DEFAULT_TIMEOUT_S: u32 = 600;
+const MAX_TIMEOUT_S: u32 = 24 * 3600;
 
 /// The declared objects, as requests of the API.
 pub struct ApiRequests {
@@ -31,16 +34,16 @@ pub struct ApiRequests {
 }
 
 impl ApiRequests {
-    pub fn create_request(&self, index: usize, replaces: Option<&Update>) -> CreateVmRequest {
+    pub fn create_request(&self, index: usize, replaces: Option<&PlannedUpdate>) -> CreateVmRequest {
         let request = self.vms[index].clone();
         match replaces {
-            Some(old) => as_before(request, old),
+            Some(old) => keep_assigned_values(request, old),
             None => request,
         }
     }
 
-    pub fn update_spec(&self, index: usize, old: &VmSpec) -> Result<api::VmSpec, Invalid> {
-        let mut spec = spec_in(&self.vms[index])?;
+    pub fn update_spec(&self, index: usize, old: &VmSpec) -> Result<api::VmSpec, ValidationError> {
+        let mut spec = request_spec(&self.vms[index])?;
         if let (Some(new), Some(old)) = (&mut spec.cloud_init, &old.cloud_init)
             && new.ssh_keys.is_empty()
         {
@@ -51,17 +54,22 @@ impl ApiRequests {
     }
 }
 
-impl Requests for ApiRequests {
+impl RequestConverter for ApiRequests {
     fn new_vm_id(&self) -> VmId {
         VmId::from_uuid(Uuid::new_v4())
     }
 
-    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, Invalid> {
-        networks::read(draft, self.networks[index].clone())
+    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, ValidationError> {
+        networks::parse(draft, self.networks[index].clone())
     }
 
-    fn new_vm(&self, draft: &ClusterView, index: usize, replaces: Option<&Update>) -> Result<NewVm, Invalid> {
-        parse_new(draft, &self.create_request(index, replaces))
+    fn new_vm(
+        &self,
+        draft: &ClusterView,
+        index: usize,
+        replaces: Option<&PlannedUpdate>,
+    ) -> Result<NewVm, ValidationError> {
+        parse_new_vm(draft, &self.create_request(index, replaces))
     }
 
     fn updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
@@ -79,13 +87,13 @@ pub fn parse(
     view: &ClusterView,
     name: ShortName,
     request: PlanEnvironmentRequest,
-    expected: Vec<Result<Expected, ApiError>>,
-) -> Result<(ApiRequests, Declaration, Checks), ApiError> {
+    expected: Vec<Result<ExpectedImage, ApiError>>,
+) -> Result<(ApiRequests, Declaration, Validator), ApiError> {
     let api::DeclaredEnvironment {
         images, networks, vms, ..
     } = request.environment.unwrap_or_default();
-    let visible = scope.told(view);
-    let mut checks = Checks::of("environment");
+    let visible = scope.redacted_view(view);
+    let mut checks = Validator::new("environment");
     let (mut vms, scripts): (Vec<_>, Vec<_>) = vms
         .into_iter()
         .map(|it| (it.vm.unwrap_or_default(), it.scripts))
@@ -110,11 +118,11 @@ pub fn parse(
     for (index, (vm, scripts)) in vms.iter_mut().zip(scripts).enumerate() {
         vm.wait = false;
         vm.request_id.clear();
-        label(scope, vm);
+        add_scope_label(scope, vm);
         let Some(name) = checks.take(&format!("vms[{index}].name"), VmName::new(vm.name.as_str())) else {
             continue;
         };
-        let references = name_references(&visible, vm, &names);
+        let references = normalize_references(&visible, vm, &names);
         let isos = vm.cdroms.iter().map(|drive| &drive.iso);
         let nics = vm.nics.iter().filter_map(|nic| match &nic.network {
             Some(api::nic::Network::Named(network)) => Some((network, &nic.address)),
@@ -140,8 +148,8 @@ pub fn parse(
 fn parse_images(
     view: &ClusterView,
     requests: &[PullImageRequest],
-    expected: Vec<Result<Expected, ApiError>>,
-    checks: &mut Checks,
+    expected: Vec<Result<ExpectedImage, ApiError>>,
+    checks: &mut Validator,
 ) -> Result<Vec<DeclaredImage>, ApiError> {
     let mut images = Vec::new();
     for ((index, request), expected) in requests.iter().cloned().enumerate().zip(expected) {
@@ -161,7 +169,7 @@ fn parse_images(
             Ok(expected) => image.placeholder = Some(expected.placeholder(image.name.clone(), image.url.clone())),
             Err(_) if image.pull_reason(view).is_none() => {}
             Err(ApiError::Invalid(invalid)) => AdmissionError::Invalid(invalid).collect(checks, &object)?,
-            Err(ApiError::Field { field, problem }) => checks.refuse(format!("{object}.{field}"), problem),
+            Err(ApiError::Field { field, problem }) => checks.reject(format!("{object}.{field}"), problem),
             Err(error) => return Err(error),
         }
         images.push(image);
@@ -173,11 +181,11 @@ fn parse_images(
 pub fn references<'a>(
     depends_on: &'a mut [api::Dependency],
     affinity: &'a mut Option<api::Affinity>,
-) -> impl Iterator<Item = (String, &'a mut String, Relation)> {
+) -> impl Iterator<Item = (String, &'a mut String, VmRelation)> {
     let needed = depends_on.iter_mut().enumerate().map(|(at, needed)| {
         let relation = match needed.until() {
-            api::DependencyReached::Running => Relation::StartsAfterRunning,
-            _ => Relation::StartsAfterReady,
+            api::DependencyReached::Running => VmRelation::StartsAfterRunning,
+            _ => VmRelation::StartsAfterReady,
         };
         (format!("depends_on[{at}].vm"), &mut needed.vm, relation)
     });
@@ -191,19 +199,23 @@ pub fn references<'a>(
     });
     needed.chain(lists.flat_map(|(list, vms)| {
         let vms = vms.iter_mut().enumerate();
-        vms.map(move |(at, vm)| (format!("affinity.{list}[{at}]"), vm, Relation::Affinity))
+        vms.map(move |(at, vm)| (format!("affinity.{list}[{at}]"), vm, VmRelation::Affinity))
     }))
 }
 
 /// Makes a request refer to declared VMs by name, and returns its references.
-fn name_references(view: &ClusterView, request: &mut CreateVmRequest, declared: &[String]) -> Vec<Reference> {
+fn normalize_references(
+    view: &ClusterView,
+    request: &mut CreateVmRequest,
+    declared: &[String],
+) -> Vec<DeclaredReference> {
     let references = references(&mut request.depends_on, &mut request.affinity).map(|(field, text, relation)| {
-        let id = text.parse::<VmRef>().ok().and_then(|vm| view.find(&vm));
+        let id = text.parse::<VmRef>().ok().and_then(|vm| view.find_vm(&vm));
         if let Some(name) = id.map(|id| view.vm_name(id)).filter(|name| declared.contains(name)) {
             *text = name;
         }
         let vm = text.clone();
-        Reference { field, vm, relation }
+        DeclaredReference { field, vm, relation }
     });
     references.collect()
 }
@@ -212,11 +224,11 @@ fn parse_scripts(
     index: usize,
     vm: &CreateVmRequest,
     scripts: Vec<api::GuestScript>,
-    checks: &mut Checks,
+    checks: &mut Validator,
 ) -> Vec<DeclaredScript> {
     let field = |at: usize, part: &str| format!("vms[{index}].scripts[{at}].{part}");
     if vm.agent() == api::AgentPolicy::None && !scripts.is_empty() {
-        checks.refuse(
+        checks.reject(
             field(0, "run"),
             "requires the guest agent, but the VM has `agent: none`",
         );
@@ -226,47 +238,50 @@ fn parse_scripts(
     let scripts = scripts.into_iter().enumerate().filter_map(|(at, script)| {
         let name = checks.take(&field(at, "name"), ShortName::new(script.name))?;
         checks.require(!script.run.is_empty(), field(at, "run"), || "is required".to_owned());
-        checks.require_range(field(at, "tries"), script.tries, 0..=MOST_TRIES);
-        checks.require_range(field(at, "timeout_s"), script.timeout_s, 0..=LONGEST_S);
+        checks.require_range(field(at, "tries"), script.tries, 0..=MAX_TRIES);
+        checks.require_range(field(at, "timeout_s"), script.timeout_s, 0..=MAX_TIMEOUT_S);
         let hash = Sha256::new().chain_update(&script.run).chain_update([0]);
         Some(DeclaredScript {
             name,
             sha256: format!("{:x}", hash.chain_update(&script.check).finalize()),
             run: script.run,
             check: script.check,
-            tries: or_default(script.tries, USUAL_TRIES),
-            timeout_s: or_default(script.timeout_s, USUAL_S),
+            tries: or_default(script.tries, DEFAULT_TRIES),
+            timeout_s: or_default(script.timeout_s, DEFAULT_TIMEOUT_S),
         })
     });
     scripts.collect()
 }
 
 /// Asks for what the cluster has chosen for a VM that is created again.
-fn as_before(mut request: CreateVmRequest, update: &Update) -> CreateVmRequest {
-    let (record, wanted) = (&update.before.value, &update.spec);
+fn keep_assigned_values(mut request: CreateVmRequest, update: &PlannedUpdate) -> CreateVmRequest {
+    let (record, desired) = (&update.before.value, &update.spec);
     for nic in &mut request.nics {
         let is_same = |known: &&Nic| known.name.as_str() == nic.name;
-        let had = record.spec().nics.iter().find(is_same);
-        let Some((had, next)) = had.zip(wanted.nics.iter().find(is_same)) else {
+        let previous = record.spec().nics.iter().find(is_same);
+        let Some((previous, next)) = previous.zip(desired.nics.iter().find(is_same)) else {
             continue;
         };
         nic.mac = next.mac.to_string();
-        if let Some(address) = next.address.filter(|_| had.reserved() == next.reserved()) {
+        if let Some(address) = next
+            .address
+            .filter(|_| previous.reserved_address() == next.reserved_address())
+        {
             nic.address = address.to_string();
         }
     }
     request.vmid = record.number().get();
-    request.powered_off = record.power() == PowerWanted::Off;
-    if let (Some(cloud_init), Some(known)) = (&mut request.cloud_init, &wanted.cloud_init) {
+    request.powered_off = record.power() == DesiredPower::Off;
+    if let (Some(cloud_init), Some(known)) = (&mut request.cloud_init, &desired.cloud_init) {
         cloud_init.user = known.user.to_string();
         cloud_init.ssh_keys = known.ssh_keys.iter().map(ToString::to_string).collect();
-        cloud_init.password_hash = secret_of(wanted);
+        cloud_init.password_hash = password_hash(desired);
     }
     request
 }
 
 /// The hash of the password, which is not shown.
-pub fn secret_of(spec: &VmSpec) -> String {
+pub fn password_hash(spec: &VmSpec) -> String {
     let hash = spec.cloud_init.as_ref().and_then(|known| known.password_hash.as_ref());
     hash.map(|hash| hash.reveal().to_owned()).unwrap_or_default()
 }

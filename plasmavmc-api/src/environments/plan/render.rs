@@ -2,9 +2,9 @@
 
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::environments::plan;
-use plasmavmc_core::environments::plan::{GoneVm, Power, Step, Update};
+use plasmavmc_core::environments::plan::{ApplyAction, PlannedUpdate, PowerChange, VmDeletion};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::volumes::{Owner, owner_of};
+use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{CreateVmRequest, PlannedChange};
@@ -12,13 +12,18 @@ use plasmavmc_types::{Disk, ShortName, VmId, VmRecord, VmSpec};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::parse::{ApiRequests, references, secret_of};
-use super::{Change, ChangedVm, NewVm, Plan, Work};
+use super::parse::{ApiRequests, password_hash, references};
+use super::{ApiAction, CreateVmAction, RenderedChange, RenderedPlan, UpdateVmAction};
 use crate::error::ApiError;
-use crate::networks::update_between;
+use crate::networks::update_request;
 
-pub fn render(scope: &Scope, requests: &ApiRequests, name: ShortName, plan: plan::Plan) -> Result<Plan, ApiError> {
-    let mut renderer = Renderer {
+pub fn render(
+    scope: &Scope,
+    requests: &ApiRequests,
+    name: ShortName,
+    plan: plan::ApplyPlan,
+) -> Result<RenderedPlan, ApiError> {
+    let mut renderer = PlanRenderer {
         scope,
         requests,
         draft: plan.draft,
@@ -26,22 +31,26 @@ pub fn render(scope: &Scope, requests: &ApiRequests, name: ShortName, plan: plan
         hash: Sha256::new(),
     };
     let mut changes = Vec::new();
-    for plan::Change {
+    for plan::ApplyChange {
         step,
-        after,
+        prerequisites,
         reason,
-        needs,
+        required_option,
     } in plan.changes
     {
-        let (mut shown, work) = renderer.step(step)?;
-        let mut reasons = vec![reason, shown.reason];
+        let (mut rendered, action) = renderer.render_step(step)?;
+        let mut reasons = vec![reason, rendered.reason];
         reasons.retain(|reason| !reason.is_empty());
-        shown.reason = reasons.join("; ");
-        shown.needs = needs.to_owned();
-        renderer.hash.update(shown.encode_length_delimited_to_vec());
-        changes.push(Change { shown, work, after });
+        rendered.reason = reasons.join("; ");
+        rendered.needs = required_option.to_owned();
+        renderer.hash.update(rendered.encode_length_delimited_to_vec());
+        changes.push(RenderedChange {
+            summary: rendered,
+            action,
+            after: prerequisites,
+        });
     }
-    Ok(Plan {
+    Ok(RenderedPlan {
         name,
         changes,
         unchanged: plan.unchanged,
@@ -51,7 +60,7 @@ pub fn render(scope: &Scope, requests: &ApiRequests, name: ShortName, plan: plan
     })
 }
 
-struct Renderer<'a> {
+struct PlanRenderer<'a> {
     scope: &'a Scope,
     requests: &'a ApiRequests,
     draft: ClusterView,
@@ -62,7 +71,7 @@ struct Renderer<'a> {
 }
 
 /// A change as people see it.
-fn shown(kind: &str, name: impl ToString, action: Action) -> PlannedChange {
+fn planned_change(kind: &str, name: impl ToString, action: Action) -> PlannedChange {
     PlannedChange {
         kind: kind.to_owned(),
         name: name.to_string(),
@@ -71,122 +80,145 @@ fn shown(kind: &str, name: impl ToString, action: Action) -> PlannedChange {
     }
 }
 
-impl Renderer<'_> {
-    fn step(&mut self, step: Step) -> Result<(PlannedChange, Work), ApiError> {
+impl PlanRenderer<'_> {
+    fn render_step(&mut self, step: ApplyAction) -> Result<(PlannedChange, ApiAction), ApiError> {
         Ok(match step {
-            Step::PullImage { index, exists } => {
+            ApplyAction::PullImage { index, exists } => {
                 let request = self.requests.images[index].clone();
                 self.hash.update(&request.sha256);
                 self.pulled.push(request.name.clone());
                 let action = if exists { Action::Update } else { Action::Create };
-                (shown("image", &request.name, action), Work::Pull(request))
+                (
+                    planned_change("image", &request.name, action),
+                    ApiAction::PullImage(request),
+                )
             }
-            Step::CreateNetwork(network) => {
-                let mut change = shown("network", &network.name, Action::Create);
+            ApplyAction::CreateNetwork(network) => {
+                let mut change = planned_change("network", &network.name, Action::Create);
                 change.network_after = Some((&network).into());
-                (change, Work::CreateNetwork((&network).into()))
+                (change, ApiAction::CreateNetwork((&network).into()))
             }
-            Step::UpdateNetwork(old, new) => {
+            ApplyAction::UpdateNetwork(old, new) => {
                 self.hash.update(old.revision.to_le_bytes());
-                let mut change = shown("network", &new.name, Action::Update);
+                let mut change = planned_change("network", &new.name, Action::Update);
                 let old = change.network_before.insert((&old.value).into());
-                let request = update_between(old, change.network_after.insert((&new).into()));
-                (change, Work::UpdateNetwork(request))
+                let request = update_request(old, change.network_after.insert((&new).into()));
+                (change, ApiAction::UpdateNetwork(request))
             }
-            Step::CreateVm {
+            ApplyAction::CreateVm {
                 index,
                 id,
                 spec,
                 replaces,
             } => self.create_vm(index, id, &spec, replaces.as_deref()),
-            Step::UpdateVm {
+            ApplyAction::UpdateVm {
                 index,
                 update,
                 power,
-                at_next_start,
+                pending_fields,
             } => {
                 let (mut change, work) = self.update_vm(index, &update, power)?;
-                change.at_next_start = at_next_start;
+                change.at_next_start = pending_fields;
                 (change, work)
             }
-            Step::RunScript(script) => {
+            ApplyAction::RunScript(script) => {
                 self.hash.update(&script.declared.sha256);
                 let name = format!("{}/{}", self.draft.vm_name(script.vm), script.declared.name);
-                (shown("script", name, Action::Run), Work::Run(Box::new(script)))
+                (
+                    planned_change("script", name, Action::Run),
+                    ApiAction::RunScript(Box::new(script)),
+                )
             }
-            Step::DeleteVm(gone, spec) => {
-                self.hash.update(gone.generation.to_le_bytes());
-                let mut change = shown("vm", &spec.name, Action::Delete);
-                change.vm_before = Some(self.named(&spec));
-                (change, Work::DeleteVm(gone))
+            ApplyAction::DeleteVm(deletion, spec) => {
+                self.hash.update(deletion.generation.to_le_bytes());
+                let mut change = planned_change("vm", &spec.name, Action::Delete);
+                change.vm_before = Some(self.with_vm_names(&spec));
+                (change, ApiAction::DeleteVm(deletion))
             }
-            Step::DeleteNetwork(name) => (shown("network", &name, Action::Delete), Work::DeleteNetwork(name)),
-            Step::DeleteImage(name) => (shown("image", &name, Action::Delete), Work::DeleteImage(name)),
+            ApplyAction::DeleteNetwork(name) => (
+                planned_change("network", &name, Action::Delete),
+                ApiAction::DeleteNetwork(name),
+            ),
+            ApplyAction::DeleteImage(name) => (
+                planned_change("image", &name, Action::Delete),
+                ApiAction::DeleteImage(name),
+            ),
         })
     }
 
-    fn vm_change(&mut self, index: usize, action: Action, old: Option<&Update>, spec: &VmSpec) -> PlannedChange {
+    fn vm_change(&mut self, index: usize, action: Action, old: Option<&PlannedUpdate>, spec: &VmSpec) -> PlannedChange {
         let old = old.map(|update| &update.before.value);
         self.hash
-            .update(format!("{:?} {}", old.map(VmRecord::generation), secret_of(spec)));
+            .update(format!("{:?} {}", old.map(VmRecord::generation), password_hash(spec)));
         let old = old.map(VmRecord::spec);
         let request = &self.requests.vms[index];
         PlannedChange {
-            vm_before: old.map(|spec| self.shown_spec(spec, request, old)),
-            vm_after: Some(self.shown_spec(spec, request, old)),
-            ..shown("vm", &spec.name, action)
+            vm_before: old.map(|spec| self.display_spec(spec, request, old)),
+            vm_after: Some(self.display_spec(spec, request, old)),
+            ..planned_change("vm", &spec.name, action)
         }
     }
 
-    fn create_vm(&mut self, index: usize, id: VmId, spec: &VmSpec, replaces: Option<&Update>) -> (PlannedChange, Work) {
+    fn create_vm(
+        &mut self,
+        index: usize,
+        id: VmId,
+        spec: &VmSpec,
+        replaces: Option<&PlannedUpdate>,
+    ) -> (PlannedChange, ApiAction) {
         let declared = self.requests.create_request(index, replaces);
         let request = with_addresses(declared.clone(), spec);
-        let new = Box::new(NewVm { id, request, declared });
+        let new = Box::new(CreateVmAction { id, request, declared });
         let Some(old) = replaces.map(|update| &update.before.value) else {
             let mut change = self.vm_change(index, Action::Create, None, spec);
-            change.reason = left_disks(&self.draft, spec);
-            return (change, Work::CreateVm(new));
+            change.reason = kept_disks_hint(&self.draft, spec);
+            return (change, ApiAction::CreateVm(new));
         };
-        let gone = GoneVm {
+        let deletion = VmDeletion {
             id: old.id(),
             generation: old.generation().get(),
             keeps_disks: false,
-            stops: false,
+            shuts_down_first: false,
         };
         (
             self.vm_change(index, Action::Rebuild, replaces, spec),
-            Work::RebuildVm(gone, new),
+            ApiAction::RebuildVm(deletion, new),
         )
     }
 
-    fn update_vm(&mut self, index: usize, update: &Update, power: Power) -> Result<(PlannedChange, Work), ApiError> {
+    fn update_vm(
+        &mut self,
+        index: usize,
+        update: &PlannedUpdate,
+        power: PowerChange,
+    ) -> Result<(PlannedChange, ApiAction), ApiError> {
         let record = &update.before.value;
         let is_changed = *record.spec() != update.spec;
         let mut change = self.vm_change(index, Action::Update, Some(update), &update.spec);
-        change.restarts = matches!(power, Power::Restarts | Power::OffMeanwhile);
+        change.restarts = matches!(power, PowerChange::Restart | PowerChange::StopUpdateStart);
         change.reason = if is_changed && change.vm_before == change.vm_after {
             self.hidden_change(record.spec(), &update.spec)
         } else {
-            left_volumes(record.spec(), &update.spec)
+            detached_volumes_note(record.spec(), &update.spec)
         };
-        let changed = ChangedVm {
+        let changed = UpdateVmAction {
             id: record.id(),
             generation: record.generation().get(),
-            wanted: is_changed.then_some(self.requests.update_spec(index, record.spec())?),
+            desired: is_changed.then_some(self.requests.update_spec(index, record.spec())?),
             power,
         };
-        Ok((change, Work::UpdateVm(Box::new(changed))))
+        Ok((change, ApiAction::UpdateVm(Box::new(changed))))
     }
 
     /// A spec with the names of other VMs instead of their ids.
-    fn named(&self, spec: &VmSpec) -> api::VmSpec {
-        let mut shown = api::VmSpec::from(spec);
-        for (_, text, _) in references(&mut shown.depends_on, &mut shown.affinity) {
-            if let Some(id) = text.parse().ok().filter(|id| self.scope.sees(&self.draft, *id)) {
+    fn with_vm_names(&self, spec: &VmSpec) -> api::VmSpec {
+        let mut rendered = api::VmSpec::from(spec);
+        for (_, text, _) in references(&mut rendered.depends_on, &mut rendered.affinity) {
+            if let Some(id) = text.parse().ok().filter(|id| self.scope.can_see(&self.draft, *id)) {
                 *text = self.draft.vm_name(id);
             }
         }
-        shown
+        rendered
     }
 
     /// Why a VM changes whose specification looks the same.
@@ -194,7 +226,7 @@ impl Renderer<'_> {
         let known = old.referenced_vms();
         let remade = new.referenced_vms().into_iter().filter(|vm| !known.contains(vm));
         let remade = remade.map(|vm| format!("refers to VM {}, which will be recreated", self.draft.vm_name(vm)));
-        let password = (secret_of(old) != secret_of(new)).then(|| "the password changes".to_owned());
+        let password = (password_hash(old) != password_hash(new)).then(|| "the password changes".to_owned());
         let reasons: Vec<String> = password.into_iter().chain(remade).collect();
         match reasons.is_empty() {
             true => "some automatically assigned values are reassigned".to_owned(),
@@ -203,30 +235,34 @@ impl Renderer<'_> {
     }
 
     /// A specification for people, without what the cluster chooses only when it makes the change.
-    fn shown_spec(&self, spec: &VmSpec, declared: &CreateVmRequest, before: Option<&VmSpec>) -> api::VmSpec {
-        let mut shown = self.named(spec);
+    fn display_spec(&self, spec: &VmSpec, declared: &CreateVmRequest, before: Option<&VmSpec>) -> api::VmSpec {
+        let mut rendered = self.with_vm_names(spec);
         let before = before.map(api::VmSpec::from).unwrap_or_default();
-        for nic in &mut shown.nics {
-            let asked = declared.nics.iter().find(|asked| asked.name == nic.name);
-            let had = before.nics.iter().find(|had| had.name == nic.name);
-            if asked.is_some_and(|asked| asked.mac.is_empty()) && had.is_none_or(|had| had.mac != nic.mac) {
+        for nic in &mut rendered.nics {
+            let requested = declared.nics.iter().find(|requested| requested.name == nic.name);
+            let previous = before.nics.iter().find(|previous| previous.name == nic.name);
+            if requested.is_some_and(|requested| requested.mac.is_empty())
+                && previous.is_none_or(|previous| previous.mac != nic.mac)
+            {
                 nic.mac.clear();
             }
-            if asked.is_some_and(|asked| asked.address.is_empty()) && had.is_none_or(|had| had.address != nic.address) {
+            if requested.is_some_and(|requested| requested.address.is_empty())
+                && previous.is_none_or(|previous| previous.address != nic.address)
+            {
                 nic.address.clear();
             }
         }
         let is_pulled = |image: &String| self.pulled.contains(image);
-        for disk in shown.disks.iter_mut().filter(|disk| is_pulled(&disk.image)) {
-            let asked = declared.disks.iter().find(|asked| asked.name == disk.name);
-            let had = before.disks.iter().find(|had| had.name == disk.name);
-            if had.is_none_or(|had| had.backing != disk.backing) {
+        for disk in rendered.disks.iter_mut().filter(|disk| is_pulled(&disk.image)) {
+            let requested = declared.disks.iter().find(|requested| requested.name == disk.name);
+            let previous = before.disks.iter().find(|previous| previous.name == disk.name);
+            if previous.is_none_or(|previous| previous.backing != disk.backing) {
                 disk.backing.clear();
-                disk.size_mb = asked.map_or(disk.size_mb, |asked| asked.size_mb);
+                disk.size_mb = requested.map_or(disk.size_mb, |requested| requested.size_mb);
             }
         }
         let is_new = |drive: &&mut api::Cdrom| !before.cdroms.contains(drive);
-        for drive in shown
+        for drive in rendered
             .cdroms
             .iter_mut()
             .filter(is_new)
@@ -234,7 +270,7 @@ impl Renderer<'_> {
         {
             drive.image = None;
         }
-        shown
+        rendered
     }
 }
 
@@ -251,7 +287,7 @@ fn with_addresses(mut request: CreateVmRequest, spec: &VmSpec) -> CreateVmReques
 }
 
 /// Says how a new VM gets the disks that were kept when one of its name was deleted.
-fn left_disks(view: &ClusterView, spec: &VmSpec) -> String {
+fn kept_disks_hint(view: &ClusterView, spec: &VmSpec) -> String {
     let kept = view
         .kept_disks
         .iter()
@@ -264,7 +300,7 @@ fn left_disks(view: &ClusterView, spec: &VmSpec) -> String {
         let volume = disk.own_volume().filter(|_| disk.kept_from.is_none());
         volume.is_some_and(|volume| {
             let option = format!("pool={},volume={},", volume.pool, volume.volume);
-            options.contains(&option) && matches!(owner_of(view, &volume, *old), Owner::Kept(_))
+            options.contains(&option) && matches!(owner_of(view, &volume, *old), VolumeOwner::Kept(_))
         })
     };
     let disks = spec.disks.iter().filter(is_left);
@@ -281,7 +317,7 @@ fn left_disks(view: &ClusterView, spec: &VmSpec) -> String {
 }
 
 /// Says which volumes the VM gives up, although nothing is deleted.
-fn left_volumes(old: &VmSpec, new: &VmSpec) -> String {
+fn detached_volumes_note(old: &VmSpec, new: &VmSpec) -> String {
     let kept = new.own_volumes();
     let is_lost = |disk: &&Disk| disk.own_volume().is_some_and(|volume| !kept.contains(&volume));
     let lost: Vec<&str> = old

@@ -1,7 +1,7 @@
 //! Environments that are applied again: what is repeated, what is refused, and what is only mentioned.
 
 use plasmavmc_core::stored::KeptDisks;
-use plasmavmc_core::vms::conditions::NEXT_START;
+use plasmavmc_core::vms::conditions::RESTART_REQUIRED;
 use plasmavmc_types::{Condition, ObservedState, ShortName, VmName, VmStatusFields};
 
 use super::*;
@@ -142,7 +142,7 @@ async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
     let mut request = shop([small("web")]);
     done(backend, &request).await;
     let waits = Condition {
-        name: ShortName::new(NEXT_START).unwrap(),
+        name: ShortName::new(RESTART_REQUIRED).unwrap(),
         text: "restart to apply: memory_mb".to_owned(),
     };
     reported(&cluster, only_vm(&cluster), |fields| fields.conditions.push(waits)).await;
@@ -297,7 +297,7 @@ async fn a_vm_is_not_stopped_for_a_restart_that_would_have_to_wait() {
     let why = "not restarted because its next start is waiting for the guest agent of VM db";
     assert!(failure.message().contains(why), "{failure}");
     let is_restart = |kind| matches!(kind, OperationKind::Restart { .. });
-    let has_restarted = |view: &ClusterView| view.operations.values().any(|known| known.value.is(is_restart));
+    let has_restarted = |view: &ClusterView| view.operations.values().any(|known| known.value.has_action(is_restart));
     assert!(!cluster.cache.read(has_restarted));
 }
 

@@ -88,8 +88,8 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
             });
         }
         "cloud_init" => vm.cloud_init = Some(first_boot()),
-        "protected" => vm.protected = true,
-        "copies" => vm.copies = 2,
+        "deletion_protection" => vm.deletion_protection = true,
+        "replicas" => vm.replicas = 2,
         "notes" => vm.notes = text("The shop.\nAsk Alice."),
         "tpm" => vm.tpm = true,
         "exposed_ports" => {
@@ -160,7 +160,7 @@ async fn a_field_that_is_declared_stays_and_one_that_is_removed_is_the_only_chan
             _ => {}
         }
         // The cluster may have chosen the number of copies, so it stays.
-        let is_same = without == vm || *field == "copies";
+        let is_same = without == vm || *field == "replicas";
         let expected = if is_same { Vec::new() } else { vec![*field] };
         let without = plan(backend, &shop([without])).await.unwrap();
         let found: Vec<&str> = without.changes.iter().flat_map(differences).collect();

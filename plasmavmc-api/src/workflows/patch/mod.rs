@@ -3,25 +3,25 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::operations::patch::{Inspection, Work};
+use plasmavmc_core::operations::patch::{GuestInspection, PatchStatus};
 use plasmavmc_core::operations::workflow::is_transient;
 use plasmavmc_core::operations::{interrupted, patch};
 use plasmavmc_core::snapshots;
 use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
-use plasmavmc_store::clock::{time_text, wall_ms};
+use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::new_operation_id;
-use plasmavmc_types::{DiskWork, GuestPatch, OperationError, OperationKind, PatchPhase, ShortName, WorkAction};
+use plasmavmc_types::{DiskTask, GuestPatch, OperationError, OperationKind, PatchPhase, ShortName, WorkAction};
 
 use super::guests;
-use super::item::{Item, Polled, failed};
+use super::item::{ItemContext, PollResult, precondition_error};
 use crate::ApiError;
-use crate::backups::task_of;
-use crate::vms::act::Order;
+use crate::backups::disk_task;
+use crate::vms::action::VmActionRequest;
 
-const LOOK: &str = include_str!("look.sh");
-const BEGIN: &str = include_str!("begin.sh");
-const WORK: &str = include_str!("work.sh");
-const FOLLOW: &str = include_str!("follow.sh");
+const INSPECT_SCRIPT: &str = include_str!("look.sh");
+const START_SCRIPT: &str = include_str!("begin.sh");
+const WORKER_SCRIPT: &str = include_str!("work.sh");
+const STATUS_SCRIPT: &str = include_str!("follow.sh");
 
 /// How long a guest may be silent, or busy with other packages. A dry run reports that instead.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -30,8 +30,8 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// Returns a remark for people, or why the guest was skipped.
-pub async fn run(item: &Item<'_>, patch: GuestPatch) -> Result<String, ApiError> {
-    let mut guest = Guest { item, patch };
+pub async fn run(item: &ItemContext<'_>, patch: GuestPatch) -> Result<String, ApiError> {
+    let mut guest = GuestPatcher { item, patch };
     match guest.update().await.map_err(OperationError::from) {
         Err(error)
             if guest.patch.is_dry_run && !is_transient(&error)
@@ -43,14 +43,14 @@ pub async fn run(item: &Item<'_>, patch: GuestPatch) -> Result<String, ApiError>
     }
 }
 
-struct Guest<'a> {
-    item: &'a Item<'a>,
+struct GuestPatcher<'a> {
+    item: &'a ItemContext<'a>,
     patch: GuestPatch,
 }
 
-impl Guest<'_> {
+impl GuestPatcher<'_> {
     async fn update(&mut self) -> Result<String, ApiError> {
-        let patience = if self.patch.is_dry_run {
+        let busy_timeout = if self.patch.is_dry_run {
             DRY_RUN_TIMEOUT
         } else {
             BUSY_TIMEOUT
@@ -59,21 +59,19 @@ impl Guest<'_> {
         loop {
             match self.patch.progress.phase {
                 PatchPhase::Refresh => {
-                    if let Some(reason) = self
-                        .item
-                        .backend
-                        .look(|view, heard| patch::skip_reason(view, heard, self.patch.vm))
-                    {
+                    if let Some(reason) = self.item.backend.read_with_heartbeats(|view, heartbeat_ages| {
+                        patch::skip_reason(view, heartbeat_ages, self.patch.vm)
+                    }) {
                         return Ok(reason);
                     }
-                    if !self.inspect(patience).await?.0.has_packages {
+                    if !self.inspect(busy_timeout).await?.0.has_package_manager {
                         return Ok("not supported: requires systemd and apt or dnf".to_owned());
                     }
-                    self.work("refresh", "refreshing the package lists").await?;
+                    self.run_stage("refresh", "refreshing the package lists").await?;
                 }
                 PatchPhase::Install => {
                     remark = self.snapshot().await?;
-                    self.work(
+                    self.run_stage(
                         "upgrade",
                         &format!("installing updates for {} packages", self.patch.progress.updates),
                     )
@@ -86,21 +84,21 @@ impl Guest<'_> {
                 PatchPhase::Done => return Ok(remark),
             }
             let timeout = if self.patch.progress.phase == PatchPhase::Refresh {
-                patience
+                busy_timeout
             } else {
                 BOOT_TIMEOUT
             };
-            let (seen, boot_id) = self.inspect(timeout).await?;
-            if self.patch.is_dry_run && seen.updates > 0 {
-                remark = patch::lack_of_room(&seen).unwrap_or_default();
+            let (inspection, boot_id) = self.inspect(timeout).await?;
+            if self.patch.is_dry_run && inspection.updates > 0 {
+                remark = patch::check_free_space(&inspection).unwrap_or_default();
             }
-            self.patch.progress =
-                patch::advance(&self.patch, &seen, &boot_id).map_err(|why| failed("PATCH_FAILED", why))?;
+            self.patch.progress = patch::advance(&self.patch, &inspection, &boot_id)
+                .map_err(|why| precondition_error("PATCH_FAILED", why))?;
             self.item.checkpoint(WorkAction::Patch(self.patch.clone())).await?;
         }
     }
 
-    async fn script(&self, script: &str, argument: &str, input: &str) -> Polled<String> {
+    async fn run_script(&self, script: &str, argument: &str, input: &str) -> PollResult<String> {
         guests::exec(
             self.item,
             self.patch.vm,
@@ -112,48 +110,56 @@ impl Guest<'_> {
     }
 
     /// Returns the boot id of a guest that is healthy.
-    async fn healthy(&self) -> Polled<String> {
+    async fn check_health(&self) -> PollResult<String> {
         Ok(guests::health(self.item, self.patch.vm)
             .await?
-            .and_then(|health| illness(&health).map_or(Ok(health.boot_id), Err)))
+            .and_then(|health| health_problem(&health).map_or(Ok(health.boot_id), Err)))
     }
 
     /// Waits until the guest is healthy and no package manager runs in it.
-    async fn inspect(&self, timeout: Duration) -> Result<(Inspection, String), ApiError> {
-        let boot_id = self.item.poll(timeout, || self.healthy()).await?;
-        let look = || async {
+    async fn inspect(&self, timeout: Duration) -> Result<(GuestInspection, String), ApiError> {
+        let boot_id = self.item.poll(timeout, || self.check_health()).await?;
+        let inspect = || async {
             Ok(self
-                .script(LOOK, "", "")
+                .run_script(INSPECT_SCRIPT, "", "")
                 .await?
-                .map(|output| patch::read(&output))
-                .and_then(|seen| seen.blocked.clone().map_or(Ok(seen), Err)))
+                .map(|output| patch::parse_inspection(&output))
+                .and_then(|inspection| inspection.blocked.clone().map_or(Ok(inspection), Err)))
         };
-        let mut seen = self.item.poll(timeout, look).await?;
-        if seen.is_working && !self.patch.is_dry_run {
-            self.follow("update", "waiting for an earlier update").await?;
-            seen = self.item.poll(timeout, look).await?;
+        let mut inspection = self.item.poll(timeout, inspect).await?;
+        if inspection.update_in_progress && !self.patch.is_dry_run {
+            self.wait_for_stage("update", "waiting for an earlier update").await?;
+            inspection = self.item.poll(timeout, inspect).await?;
         }
-        if seen.is_working {
-            return Err(failed("PATCH_FAILED", "another update is running in the guest"));
+        if inspection.update_in_progress {
+            return Err(precondition_error(
+                "PATCH_FAILED",
+                "another update is running in the guest",
+            ));
         }
-        Ok((seen, boot_id))
+        Ok((inspection, boot_id))
     }
 
     /// Runs a part of `work.sh`, or follows the one that is running.
-    async fn work(&self, part: &str, step: &str) -> Result<(), ApiError> {
+    async fn run_stage(&self, part: &str, step: &str) -> Result<(), ApiError> {
         self.item.report(step);
-        self.item.poll(BUSY_TIMEOUT, || self.script(BEGIN, part, WORK)).await?;
-        self.follow(part, step).await
+        self.item
+            .poll(BUSY_TIMEOUT, || self.run_script(START_SCRIPT, part, WORKER_SCRIPT))
+            .await?;
+        self.wait_for_stage(part, step).await
     }
 
-    async fn follow(&self, part: &str, step: &str) -> Result<(), ApiError> {
+    async fn wait_for_stage(&self, part: &str, step: &str) -> Result<(), ApiError> {
         let check = || async {
             // An update may replace the guest agent, so it may be silent for a while.
-            let output = self.item.poll(BOOT_TIMEOUT, || self.script(FOLLOW, "", "")).await?;
-            match patch::read_work(&output) {
-                Work::Done => Ok(Ok(())),
-                Work::Running => Ok(Err(step.to_owned())),
-                Work::Failed(why) => Err(failed(
+            let output = self
+                .item
+                .poll(BOOT_TIMEOUT, || self.run_script(STATUS_SCRIPT, "", ""))
+                .await?;
+            match patch::parse_status(&output) {
+                PatchStatus::Done => Ok(Ok(())),
+                PatchStatus::Running => Ok(Err(step.to_owned())),
+                PatchStatus::Failed(why) => Err(precondition_error(
                     "PATCH_FAILED",
                     format!(
                         "package {part} failed (see /var/log/plasmavmc-patch.log in the guest): \
@@ -168,15 +174,15 @@ impl Guest<'_> {
     /// Only a new boot id proves that the guest has rebooted.
     async fn reboot(&self) -> Result<(), ApiError> {
         self.item
-            .order(
+            .run_action(
                 self.item.record.id,
-                Order::new(self.patch.vm.to_string(), OperationKind::Reboot, false, 0),
+                VmActionRequest::new(self.patch.vm.to_string(), OperationKind::Reboot, false, 0),
             )
             .await?;
         let is_new = |boot_id: &String| !boot_id.is_empty() && *boot_id != self.patch.progress.boot_id;
         let check = || async {
             Ok(self
-                .healthy()
+                .check_health()
                 .await?
                 .ok()
                 .filter(is_new)
@@ -193,21 +199,21 @@ impl Guest<'_> {
         };
         let taken = || {
             item.backend.cache.read(|view| {
-                snapshots::of(view, vm)
+                snapshots::restore_points(view, vm)
                     .snapshots
                     .into_iter()
                     .find(|snapshot| snapshot.job == id)
             })
         };
         if taken().is_none() {
-            let time = time_text(wall_ms()).replace(['-', ':', 'Z'], "").replace('T', "-");
-            let work = DiskWork::Snapshot {
+            let time = format_time(wall_ms()).replace(['-', ':', 'Z'], "").replace('T', "-");
+            let work = DiskTask::Snapshot {
                 snapshot: ShortName::new(format!("patch-{time}"))?,
                 description: "before package updates".to_owned(),
             };
             let begun = item.begin_child(id, |view, _| {
-                let task = task_of(view, item.backend.find_vm(view, &vm.to_string())?, work.clone())?;
-                Ok(item.backend.scope.charged_snapshot(
+                let task = disk_task(view, item.backend.find_vm(view, &vm.to_string())?, work.clone())?;
+                Ok(item.backend.scope.charge_snapshot(
                     view,
                     vm,
                     item.backend.admit(view, id, task, item.backend.host)?,
@@ -233,19 +239,19 @@ impl Guest<'_> {
 }
 
 /// Why the guest cannot be controlled. Units that have failed are compared before and after the update instead.
-fn illness(health: &GuestHealth) -> Option<String> {
-    let is_ill = |part: &&GuestPart| match part.name.as_str() {
+fn health_problem(health: &GuestHealth) -> Option<String> {
+    let is_unhealthy = |part: &&GuestPart| match part.name.as_str() {
         "systemd" => false,
         "agent" => part.state() != guest_part::State::Ok,
         _ => part.state() == guest_part::State::Broken,
     };
-    let part = health.parts.iter().find(is_ill)?;
-    let said = [part.problem.as_str(), part.remedy.as_str()];
-    let said: Vec<&str> = said.into_iter().filter(|text| !text.is_empty()).collect();
+    let part = health.parts.iter().find(is_unhealthy)?;
+    let details = [part.problem.as_str(), part.remedy.as_str()];
+    let details: Vec<&str> = details.into_iter().filter(|text| !text.is_empty()).collect();
     Some(format!(
         "guest component {:?} is unhealthy: {}",
         part.name,
-        said.join("; ")
+        details.join("; ")
     ))
 }
 
@@ -265,7 +271,7 @@ mod tests {
             }],
             ..GuestHealth::default()
         };
-        for (name, state, is_ill) in [
+        for (name, state, is_unhealthy) in [
             ("agent", Ok, false),
             ("agent", Unknown, true),
             ("agent", Broken, true),
@@ -273,8 +279,8 @@ mod tests {
             ("shutdown", Broken, true),
             ("systemd", Broken, false),
         ] {
-            let problem = illness(&health(name, state));
-            assert_eq!(problem.is_some(), is_ill, "{name} {state:?}: {problem:?}");
+            let problem = health_problem(&health(name, state));
+            assert_eq!(problem.is_some(), is_unhealthy, "{name} {state:?}: {problem:?}");
         }
     }
 }

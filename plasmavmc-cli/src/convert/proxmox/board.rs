@@ -2,14 +2,14 @@
 
 use plasmavmc_types::CpuModel;
 
-use super::super::Problem;
-use super::super::environment::Vm;
-use super::text::{Config, is_on};
-use crate::parse::show_size_mb;
+use super::super::ConvertError;
+use super::super::environment::ConvertedVm;
+use super::text::{ProxmoxConfig, is_on};
+use crate::parse::format_size_mb;
 
-const BEST_PROCESSOR: &str = "the best CPU model available on the host is used";
+const CPU_FALLBACK_NOTE: &str = "the best CPU model available on the host is used";
 
-pub fn processors(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
+pub fn convert_cpu(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
     let sockets = config.take_number("sockets", 1)?.max(1);
     let all = config.take_number("cores", 1)?.max(1).saturating_mul(sockets);
     let vcpus = match config.take_number("vcpus", 0)? {
@@ -17,7 +17,7 @@ pub fn processors(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
         vcpus => vcpus,
     };
     if vcpus != all {
-        vm.lose(
+        vm.add_difference(
             &format!("vcpus: {vcpus}"),
             &format!("offline vCPUs are not supported; the VM has {vcpus} instead of {all}"),
         );
@@ -36,29 +36,31 @@ pub fn processors(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
     match model.as_str() {
         // The default here.
         "" | "host" | "max" => {}
-        _ if is_own || CpuModel::new(model.as_str()).is_err() => vm.lose(&format!("cpu: {model}"), BEST_PROCESSOR),
+        _ if is_own || CpuModel::new(model.as_str()).is_err() => {
+            vm.add_difference(&format!("cpu: {model}"), CPU_FALLBACK_NOTE)
+        }
         _ => vm.add("cpu", "model", model),
     }
-    for (key, value) in cpu.rest() {
-        vm.lose(&format!("cpu: {key}={value}"), "not supported");
+    for (key, value) in cpu.remaining() {
+        vm.add_difference(&format!("cpu: {key}={value}"), "not supported");
     }
     Ok(())
 }
 
-pub fn memory(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
+pub fn convert_memory(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
     let given = config.take("memory");
     let current = given
         .as_ref()
         .and_then(|setting| setting.properties("current").take("current"));
     let memory_mb = match (&given, current.map(|text| text.parse::<u64>())) {
         (_, Some(Ok(mb))) => mb,
-        (Some(setting), _) => return Err(setting.wrong("must be a number of MiB")),
+        (Some(setting), _) => return Err(setting.error("must be a number of MiB")),
         (None, _) => 512,
     };
-    vm.set("memory_mb", show_size_mb(memory_mb));
+    vm.set("memory_mb", format_size_mb(memory_mb));
     match config.take_number("balloon", memory_mb)? {
         0 => vm.set("balloon", false),
-        least if least < memory_mb => vm.lose(
+        least if least < memory_mb => vm.add_difference(
             &format!("balloon: {least}"),
             "the VM's memory is always fully allocated",
         ),
@@ -67,20 +69,20 @@ pub fn memory(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
     Ok(())
 }
 
-pub fn firmware(vm: &mut Vm, config: &mut Config) {
+pub fn convert_firmware(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     let mut is_q35 = false;
     if let Some(setting) = config.take("machine") {
         let mut properties = setting.properties("type");
         let kind = properties.take("type").unwrap_or_default();
         is_q35 = kind.contains("q35");
         if !matches!(kind.as_str(), "q35" | "pc" | "") {
-            vm.lose(
+            vm.add_difference(
                 &format!("machine: {kind}"),
                 "the latest version available on the host is used",
             );
         }
-        for (key, value) in properties.rest() {
-            vm.lose(&format!("machine: {key}={value}"), "not supported");
+        for (key, value) in properties.remaining() {
+            vm.add_difference(&format!("machine: {key}={value}"), "not supported");
         }
     }
     if !is_q35 {
@@ -99,12 +101,12 @@ pub fn firmware(vm: &mut Vm, config: &mut Config) {
             },
         );
         if is_secure && !is_q35 {
-            vm.lose(
+            vm.add_difference(
                 "efidisk0: pre-enrolled-keys=1",
                 "Secure Boot is disabled because it requires `machine: q35`",
             );
         }
-        vm.lose(
+        vm.add_difference(
             "efidisk0",
             "UEFI boot entries are reset; if the guest does not boot, start its boot loader in \
              `vm screen`",
@@ -112,7 +114,7 @@ pub fn firmware(vm: &mut Vm, config: &mut Config) {
     }
     if config.take("tpmstate0").is_some() {
         vm.set("tpm", true);
-        vm.lose(
+        vm.add_difference(
             "tpmstate0",
             "the TPM state is not copied; have the recovery keys for encrypted disks ready",
         );
@@ -120,7 +122,7 @@ pub fn firmware(vm: &mut Vm, config: &mut Config) {
 }
 
 /// The devices to boot from, if the file names any. Runs once all devices are known.
-pub fn boot_order(vm: &mut Vm, config: &mut Config) {
+pub fn convert_boot_order(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     let first = config.take("bootdisk").map(|setting| setting.value);
     let mut boot = config.take("boot").map(|setting| setting.properties("legacy"));
     let order = boot.as_mut().and_then(|boot| boot.take("order"));
@@ -145,25 +147,25 @@ pub fn boot_order(vm: &mut Vm, config: &mut Config) {
         .filter(|name| !name.is_empty())
         .partition(|name| devices.contains(name));
     for name in unknown {
-        vm.lose(&format!("boot: {name}"), "the VM does not have this device");
+        vm.add_difference(&format!("boot: {name}"), "the VM does not have this device");
     }
     if !known.is_empty() {
         vm.set("boot_order", known);
     }
 }
 
-pub fn screen(vm: &mut Vm, config: &mut Config) {
+pub fn convert_display(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     if let Some(setting) = config.take("vga") {
         let kind = setting.properties("type").take("type").unwrap_or_default();
         if kind == "none" || kind.starts_with("serial") {
             vm.set("display", "none");
         } else if kind != "std" {
-            vm.lose(&format!("vga: {}", setting.value), "replaced by a standard display");
+            vm.add_difference(&format!("vga: {}", setting.value), "replaced by a standard display");
         }
     }
     for setting in config.take_numbered("serial") {
         if setting.value != "socket" || setting.key != "serial0" {
-            vm.lose(
+            vm.add_difference(
                 &format!("{}: {}", setting.key, setting.value),
                 "only one serial port is supported; open it with `vm console`",
             );
@@ -176,7 +178,7 @@ pub fn screen(vm: &mut Vm, config: &mut Config) {
             .take("action")
             .is_none_or(|action| action != "pause")
         {
-            vm.lose(
+            vm.add_difference(
                 &format!("watchdog: {}", setting.value),
                 "a hung guest is paused until `vm reset`",
             );

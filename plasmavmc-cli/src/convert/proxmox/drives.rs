@@ -2,12 +2,12 @@
 
 use plasmavmc_types::DiskSerial;
 
-use super::super::Problem;
-use super::super::environment::{Environment, Vm, fields};
-use super::text::{Config, Properties, Setting, decoded};
+use super::super::ConvertError;
+use super::super::environment::{ConvertedEnvironment, ConvertedVm, fields};
+use super::text::{Properties, ProxmoxConfig, Setting, percent_decode};
 use crate::fields::{Mapping, Node};
-use crate::parse::show_size_mb;
-use crate::vms::quoted_if_needed;
+use crate::parse::format_size_mb;
+use crate::vms::shell_quote_if_needed;
 
 /// The buses of Proxmox, and ours.
 const BUSES: [(&str, &str); 4] = [
@@ -37,7 +37,11 @@ const UNNEEDED: &[&str] = &[
     "wwn",
 ];
 
-pub fn add(environment: &Environment, vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
+pub fn add(
+    environment: &ConvertedEnvironment,
+    vm: &mut ConvertedVm,
+    config: &mut ProxmoxConfig,
+) -> Result<(), ConvertError> {
     let controller = config
         .take("scsihw")
         .map_or_else(|| "lsi".to_owned(), |setting| setting.value);
@@ -61,28 +65,28 @@ pub fn add(environment: &Environment, vm: &mut Vm, config: &mut Config) -> Resul
     if has_scsi && !controller.starts_with("virtio") {
         let why = "replaced by a virtio SCSI controller; install the driver in the guest before \
              importing";
-        vm.lose(&format!("scsihw: {controller}"), why);
+        vm.add_difference(&format!("scsihw: {controller}"), why);
     }
     Ok(())
 }
 
-fn add_cdrom(vm: &mut Vm, name: &str, file: &str) {
+fn add_cdrom(vm: &mut ConvertedVm, name: &str, file: &str) {
     vm.add("cdroms", name, Mapping::new());
     if file.split(',').next() != Some("none") {
         let why = "the drive is empty; import the ISO with `plasmavmc image import FILE.iso` and insert \
              it with `iso: FILE`";
-        vm.lose(&format!("{name}: {file}"), why);
+        vm.add_difference(&format!("{name}: {file}"), why);
     }
 }
 
 fn add_disk(
-    environment: &Environment,
-    vm: &mut Vm,
+    environment: &ConvertedEnvironment,
+    vm: &mut ConvertedVm,
     setting: &Setting,
     file: &str,
     mut drive: Properties,
     bus: &str,
-) -> Result<(), Problem> {
+) -> Result<(), ConvertError> {
     let name = setting.key.as_str();
     let mut disk = Mapping::new();
     let mut set = |field: &str, value: Node| {
@@ -91,19 +95,20 @@ fn add_disk(
     if file.starts_with('/') {
         set("location", fields([("path", file.into())]).into());
         set("format", "raw".into());
-        vm.lose(
+        vm.add_difference(
             &format!("{name}: {file}"),
             "the VM can run only on a host that has this device and allows VMs to use it",
         );
     } else {
         let image = environment.image_name(&vm.name, name);
-        vm.sources.insert(name.to_owned(), commands(file, &image));
+        vm.import_instructions
+            .insert(name.to_owned(), import_commands(file, &image));
         set("image", image.into());
     }
     if let Some(size) = drive.take("size") {
         let size_mb = size_mb(&size)
-            .ok_or_else(|| setting.wrong(format!("has an invalid size {size:?}; expected a size such as 32G")))?;
-        set("size_mb", show_size_mb(size_mb).into());
+            .ok_or_else(|| setting.error(format!("has an invalid size {size:?}; expected a size such as 32G")))?;
+        set("size_mb", format_size_mb(size_mb).into());
     }
     if bus != "virtio_blk" {
         set("bus", bus.into());
@@ -127,40 +132,40 @@ fn add_disk(
     }
     for (theirs, ours) in [("iops", "iops"), ("mbps", "bandwidth_mb")] {
         if let Some(limit) = drive.take(theirs) {
-            let number =
-                rounded_up(&limit).ok_or_else(|| setting.wrong(format!("has {theirs}={limit}; expected a number")))?;
+            let number = parse_rounded_up(&limit)
+                .ok_or_else(|| setting.error(format!("has {theirs}={limit}; expected a number")))?;
             set(ours, number.into());
         }
     }
-    if let Some(serial) = drive.take("serial").map(|serial| decoded(&serial)) {
+    if let Some(serial) = drive.take("serial").map(|serial| percent_decode(&serial)) {
         match DiskSerial::new(serial.as_str()) {
             Ok(_) => set("serial", serial.into()),
-            Err(invalid) => vm.lose(&format!("{name}: serial={serial}"), &invalid.to_string()),
+            Err(invalid) => vm.add_difference(&format!("{name}: serial={serial}"), &invalid.to_string()),
         }
     }
     vm.add("disks", name, disk);
-    lose_rest(vm, name, drive);
+    report_remaining(vm, name, drive);
     Ok(())
 }
 
-fn lose_rest(vm: &mut Vm, name: &str, drive: Properties) {
-    for (key, value) in drive.rest() {
+fn report_remaining(vm: &mut ConvertedVm, name: &str, drive: Properties) {
+    for (key, value) in drive.remaining() {
         if UNNEEDED.contains(&key.as_str()) {
-            vm.unneeded.push(format!("{name}.{key}"));
+            vm.omitted.push(format!("{name}.{key}"));
         } else {
-            vm.lose(&format!("{name}: {key}={value}"), "not supported");
+            vm.add_difference(&format!("{name}: {key}={value}"), "not supported");
         }
     }
 }
 
 /// The commands that bring the content of a disk to the cluster.
-fn commands(volume: &str, image: &str) -> Vec<String> {
+fn import_commands(volume: &str, image: &str) -> Vec<String> {
     // Said here, because a guest could write the header of another format into a raw disk.
     let format = ["qcow2", "vmdk"]
         .into_iter()
         .find(|ending| volume.ends_with(&format!(".{ending}")));
     let format = format.unwrap_or("raw");
-    let volume = quoted_if_needed(volume);
+    let volume = shell_quote_if_needed(volume);
     vec![
         "To copy this disk, stop the VM, convert the disk on the Proxmox host, then import the \
          file:"
@@ -185,7 +190,7 @@ fn size_mb(text: &str) -> Option<u64> {
 }
 
 /// A limit such as `12.5`, as a whole number.
-pub fn rounded_up(text: &str) -> Option<u64> {
+pub fn parse_rounded_up(text: &str) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_more = fraction.bytes().any(|digit| digit != b'0');
     whole.parse::<u64>().ok()?.checked_add(u64::from(is_more))
@@ -212,7 +217,7 @@ mod tests {
         }
         let table = [("50", Some(50)), ("12.5", Some(13)), ("12.0", Some(12)), ("x", None)];
         for (text, expected) in table {
-            assert_eq!(rounded_up(text), expected, "{text}");
+            assert_eq!(parse_rounded_up(text), expected, "{text}");
         }
     }
 
@@ -227,7 +232,7 @@ mod tests {
             ("a:$(reboot)'", r"path 'a:$(reboot)'\''')"),
         ];
         for (volume, expected) in table {
-            let commands = commands(volume, "web-scsi0").join("\n");
+            let commands = import_commands(volume, "web-scsi0").join("\n");
             assert!(commands.contains(expected), "{commands}");
         }
     }

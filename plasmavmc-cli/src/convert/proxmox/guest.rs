@@ -2,22 +2,22 @@
 
 use plasmavmc_types::{PasswordHash, SshKey, UserName};
 
-use super::super::environment::{Vm, entry};
-use super::text::{Config, decoded};
+use super::super::environment::{ConvertedVm, entry};
+use super::text::{ProxmoxConfig, percent_decode};
 use crate::fields::{Mapping, Node};
 
 /// The guest of a VM is set up already, and would be set up anew with `cloud_init`: with new SSH host keys, and
 /// addresses from DHCP. So it gets these settings only as a comment. The copies of a template need them.
-pub fn set_up(vm: &mut Vm, config: &mut Config) {
+pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     let is_template = config.take("template").is_some_and(|setting| setting.is_on());
     if let Some(setting) = config.take("ostype").filter(|setting| setting.value.starts_with('w')) {
         let why = "Windows guests are untested; install the virtio drivers before importing";
-        vm.lose(&format!("ostype: {}", setting.value), why);
+        vm.add_difference(&format!("ostype: {}", setting.value), why);
     }
-    let settings = settings(vm, config);
+    let settings = cloud_init_settings(vm, config);
     if is_template {
         vm.set("powered_off", true);
-        vm.lose(
+        vm.add_difference(
             "template: 1",
             "the VM stays stopped; create new VMs from its disk image, or use `vm clone`",
         );
@@ -46,36 +46,36 @@ pub fn set_up(vm: &mut Vm, config: &mut Config) {
             .filter_map(|key| config.take(key)),
     );
     for setting in others {
-        vm.lose(&format!("{}: {}", setting.key, setting.value), addresses);
+        vm.add_difference(&format!("{}: {}", setting.key, setting.value), addresses);
     }
     if let Some(setting) = config.take("cicustom") {
         let why = "add the user-data to `cloud_init` as `user_data: !file NAME`";
-        vm.lose(&format!("cicustom: {}", setting.value), why);
+        vm.add_difference(&format!("cicustom: {}", setting.value), why);
     }
     for key in ["citype", "ciupgrade"] {
-        vm.unneeded.extend(config.take(key).map(|setting| setting.key));
+        vm.omitted.extend(config.take(key).map(|setting| setting.key));
     }
 }
 
-fn settings(vm: &mut Vm, config: &mut Config) -> Mapping {
+fn cloud_init_settings(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Mapping {
     let mut settings = Mapping::new();
     if let Some(user) = config.take("ciuser").map(|setting| setting.value) {
         match UserName::new(user.as_str()) {
             Ok(_) => {
                 settings.insert("user".into(), user.into());
             }
-            Err(invalid) => vm.lose(&format!("ciuser: {user}"), &invalid.to_string()),
+            Err(invalid) => vm.add_difference(&format!("ciuser: {user}"), &invalid.to_string()),
         }
     }
     let keys = config
         .take("sshkeys")
-        .map(|setting| decoded(&setting.value))
+        .map(|setting| percent_decode(&setting.value))
         .unwrap_or_default();
     let mut ssh_keys = Vec::new();
     for key in keys.lines().map(str::trim).filter(|key| !key.is_empty()) {
         match SshKey::new(key) {
             Ok(_) => ssh_keys.push(key),
-            Err(invalid) => vm.lose("sshkeys", &invalid.to_string()),
+            Err(invalid) => vm.add_difference("sshkeys", &invalid.to_string()),
         }
     }
     if !ssh_keys.is_empty() {
@@ -87,7 +87,7 @@ fn settings(vm: &mut Vm, config: &mut Config) -> Mapping {
             Ok(_) => {
                 settings.insert("password_hash".into(), password.into());
             }
-            Err(_) => vm.lose(
+            Err(_) => vm.add_difference(
                 "cipassword",
                 "is not hashed; generate a `password_hash` with `openssl passwd -6`",
             ),

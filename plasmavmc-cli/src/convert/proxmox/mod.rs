@@ -4,19 +4,19 @@
 //! cloud-init does not run in them again, and their network cards keep their addresses.
 
 mod board;
-mod cards;
 mod drives;
 mod guest;
+mod nics;
 mod text;
 
 use plasmavmc_proto::api::CreateVmRequest;
 use plasmavmc_types::VmNumber;
 
-use super::environment::{Environment, Vm};
-use super::{Moving, Problem, names};
-use text::Config;
+use super::environment::{ConvertedEnvironment, ConvertedVm};
+use super::{ConvertError, ProxmoxImport, names};
+use text::ProxmoxConfig;
 
-pub use text::setting;
+pub use text::parse_setting;
 
 /// Settings on which nothing depends here.
 const UNNEEDED: &[&str] = &[
@@ -40,25 +40,25 @@ const UNNEEDED: &[&str] = &[
     "vmgenid",
     "vmstatestorage",
 ];
-const DEVICE_OF_HOST: &str = "host device passthrough is not supported";
+const NO_PASSTHROUGH: &str = "host device passthrough is not supported";
 /// Why other settings have no counterpart, by their key without a number.
-const REASONS: &[(&str, &str)] = &[
+const UNSUPPORTED_REASONS: &[(&str, &str)] = &[
     ("args", "custom QEMU arguments are not supported"),
     ("audio", "sound cards are not supported"),
     ("hookscript", "hook scripts are not supported"),
-    ("hostpci", DEVICE_OF_HOST),
+    ("hostpci", NO_PASSTHROUGH),
     ("localtime", "the VM's hardware clock uses UTC"),
-    ("parallel", DEVICE_OF_HOST),
+    ("parallel", NO_PASSTHROUGH),
     ("unused", "unused disk skipped"),
-    ("usb", DEVICE_OF_HOST),
+    ("usb", NO_PASSTHROUGH),
     ("virtiofs", "sharing host directories is not supported"),
 ];
 
 /// Adds the VM of one file.
-pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), Problem> {
-    let mut config = Config::read(text)?;
+pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
+    let mut config = ProxmoxConfig::read(text)?;
     if let Some(setting) = config.take("rootfs") {
-        return Err(setting.wrong("indicates that this is a container; only VMs are supported"));
+        return Err(setting.error("indicates that this is a container; only VMs are supported"));
     }
     let vmid = file.strip_suffix(".conf").and_then(|id| id.parse::<VmNumber>().ok());
     let given = config.take("name").map(|setting| setting.value);
@@ -66,25 +66,29 @@ pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), 
     let mut vm = environment.new_vm(&given, vmid.map(VmNumber::get));
     vm.comments.push(format!("From {file}."));
     vm.comments.extend(config.description.lines().map(str::to_owned));
-    board::processors(&mut vm, &mut config)?;
-    board::memory(&mut vm, &mut config)?;
-    board::firmware(&mut vm, &mut config);
+    board::convert_cpu(&mut vm, &mut config)?;
+    board::convert_memory(&mut vm, &mut config)?;
+    board::convert_firmware(&mut vm, &mut config);
     drives::add(environment, &mut vm, &mut config)?;
-    cards::add(environment, &mut vm, &mut config)?;
-    board::boot_order(&mut vm, &mut config);
-    board::screen(&mut vm, &mut config);
-    policies(&mut vm, &mut config)?;
-    guest::set_up(&mut vm, &mut config);
-    rest(&mut vm, config);
+    nics::add(environment, &mut vm, &mut config)?;
+    board::convert_boot_order(&mut vm, &mut config);
+    board::convert_display(&mut vm, &mut config);
+    convert_policies(&mut vm, &mut config)?;
+    guest::convert_guest(&mut vm, &mut config);
+    report_remaining(&mut vm, config);
     environment.vms.push(vm);
     Ok(())
 }
 
 /// Finds what a converted VM brings along.
-pub fn moving(mut vm: CreateVmRequest, mut notes: Vec<String>, text: &str) -> Result<Moving, Problem> {
-    let mut config = Config::read(text)?;
+pub fn prepare_import(
+    mut vm: CreateVmRequest,
+    mut notes: Vec<String>,
+    text: &str,
+) -> Result<ProxmoxImport, ConvertError> {
+    let mut config = ProxmoxConfig::read(text)?;
     let mut property = |key: &str, first: &str| config.take(key).map(|setting| setting.properties(first));
-    let (mut volumes, mut devices) = (Vec::new(), Vec::new());
+    let (mut volumes, mut unsupported_devices) = (Vec::new(), Vec::new());
     vm.disks.retain_mut(|disk| {
         let file = property(&disk.name, "file")
             .and_then(|mut drive| drive.take("file"))
@@ -92,7 +96,7 @@ pub fn moving(mut vm: CreateVmRequest, mut notes: Vec<String>, text: &str) -> Re
         let is_volume = !std::mem::take(&mut disk.image).is_empty();
         match is_volume {
             true => volumes.push((disk.name.clone(), file)),
-            false => devices.push(disk.name.clone()),
+            false => unsupported_devices.push(disk.name.clone()),
         }
         is_volume
     });
@@ -104,14 +108,20 @@ pub fn moving(mut vm: CreateVmRequest, mut notes: Vec<String>, text: &str) -> Re
         .unwrap_or_default();
     let starts_at_boot = config.take("onboot").is_some_and(|setting| setting.is_on());
     notes.retain(|note| uefi_vars.is_none() || !note.starts_with("`efidisk0`"));
-    vm.boot_order.retain(|name| !devices.contains(name));
+    vm.boot_order.retain(|name| !unsupported_devices.contains(name));
     let is_device =
         |setting: &text::Setting| matches!(setting.kind(), "hostpci" | "usb" | "parallel" | "virtiofs" | "tpmstate");
-    devices.extend(config.rest().into_iter().filter(is_device).map(|setting| setting.key));
-    Ok(Moving {
+    unsupported_devices.extend(
+        config
+            .remaining()
+            .into_iter()
+            .filter(is_device)
+            .map(|setting| setting.key),
+    );
+    Ok(ProxmoxImport {
         vm,
         notes,
-        devices,
+        unsupported_devices,
         volumes,
         uefi_vars,
         uuid,
@@ -119,7 +129,7 @@ pub fn moving(mut vm: CreateVmRequest, mut notes: Vec<String>, text: &str) -> Re
     })
 }
 
-fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
+fn convert_policies(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
     let agent = config
         .take("agent")
         .and_then(|agent| agent.properties("enabled").take("enabled"));
@@ -127,7 +137,7 @@ fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
         vm.set("agent", "optional");
     }
     if let Some(setting) = config.take("onboot").filter(|setting| !setting.is_on()) {
-        vm.lose(
+        vm.add_difference(
             &format!("onboot: {}", setting.value),
             "a running VM is always restarted after its host reboots",
         );
@@ -136,11 +146,11 @@ fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
         let mut startup = setting.properties("order");
         if let Some(order) = startup.take("order") {
             let order = order.parse::<u64>();
-            vm.set_start_order(order.map_err(|_| setting.wrong("has an invalid order; expected a number"))?);
+            vm.set_start_order(order.map_err(|_| setting.error("has an invalid order; expected a number"))?);
         }
-        for (key, value) in startup.rest() {
+        for (key, value) in startup.remaining() {
             let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
-            vm.lose(&format!("startup: {key}={value}"), why);
+            vm.add_difference(&format!("startup: {key}={value}"), why);
         }
     }
     if let Some(setting) = config.take("tags") {
@@ -148,16 +158,16 @@ fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
             match names::label(tag) {
                 Some(label) => {
                     if label != tag {
-                        vm.lose(&format!("tags: {tag}"), &format!("converted to the label {label}"));
+                        vm.add_difference(&format!("tags: {tag}"), &format!("converted to the label {label}"));
                     }
                     vm.add("labels", &label, "true");
                 }
-                None => vm.lose(&format!("tags: {tag}"), "not a valid label name"),
+                None => vm.add_difference(&format!("tags: {tag}"), "not a valid label name"),
             }
         }
     }
     if config.take("protection").is_some_and(|setting| setting.is_on()) {
-        vm.set("protected", true);
+        vm.set("deletion_protection", true);
     }
     if config.take("freeze").is_some_and(|setting| setting.is_on()) {
         vm.set("start_paused", true);
@@ -166,23 +176,23 @@ fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
 }
 
 /// Names what nobody has read.
-fn rest(vm: &mut Vm, mut config: Config) {
+fn report_remaining(vm: &mut ConvertedVm, mut config: ProxmoxConfig) {
     let sections = std::mem::take(&mut config.sections);
     for section in sections.iter().filter(|section| !section.starts_with("special:")) {
         let why = match section.as_str() {
             "PENDING" => "pending changes skipped",
             _ => "snapshot skipped",
         };
-        vm.lose(&format!("[{section}]"), why);
+        vm.add_difference(&format!("[{section}]"), why);
     }
-    for setting in config.rest() {
+    for setting in config.remaining() {
         let kind = setting.kind();
         if UNNEEDED.contains(&kind) {
-            vm.unneeded.push(setting.key);
+            vm.omitted.push(setting.key);
             continue;
         }
-        let reason = REASONS.iter().find(|(known, _)| *known == kind);
+        let reason = UNSUPPORTED_REASONS.iter().find(|(known, _)| *known == kind);
         let why = reason.map_or("not supported", |(_, why)| *why);
-        vm.lose(&format!("{}: {}", setting.key, setting.value), why);
+        vm.add_difference(&format!("{}: {}", setting.key, setting.value), why);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use super::super::Problem;
+use super::super::ConvertError;
 
 /// One line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub struct Setting {
 
 /// The current settings of a VM, in the order of the file. Readers take out what they understand.
 #[derive(Debug, Default)]
-pub struct Config {
+pub struct ProxmoxConfig {
     pub description: String,
     settings: Vec<Setting>,
     /// The names of the sections that follow: snapshots, and `PENDING` for changes that wait for a restart.
@@ -26,7 +26,7 @@ pub struct Config {
 pub struct Properties(Vec<(String, String)>);
 
 /// The key and the value of a line.
-pub fn setting(line: &str) -> Option<(&str, &str)> {
+pub fn parse_setting(line: &str) -> Option<(&str, &str)> {
     let (key, value) = line.split_once(':')?;
     let is_inner = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || matches!(letter, '-' | '_');
     let is_key = key.starts_with(|letter: char| letter.is_ascii_lowercase()) && key.chars().all(is_inner);
@@ -34,8 +34,8 @@ pub fn setting(line: &str) -> Option<(&str, &str)> {
     (is_key && !value.is_empty()).then_some((key, value))
 }
 
-impl Config {
-    pub fn read(text: &str) -> Result<Self, Problem> {
+impl ProxmoxConfig {
+    pub fn read(text: &str) -> Result<Self, ConvertError> {
         let mut config = Self::default();
         for (line, text) in (1..).zip(text.lines()) {
             let section = text
@@ -47,7 +47,7 @@ impl Config {
             } else if !config.sections.is_empty() || text.trim().is_empty() {
                 // An older or a future state of the VM.
             } else if let Some(description) = text.strip_prefix('#') {
-                config.description.push_str(&decoded(description));
+                config.description.push_str(&percent_decode(description));
                 config.description.push('\n');
             } else {
                 config.add(line, text)?;
@@ -56,9 +56,10 @@ impl Config {
         Ok(config)
     }
 
-    fn add(&mut self, line: usize, text: &str) -> Result<(), Problem> {
-        let wrong = |problem: String| Problem { line, problem };
-        let (key, value) = setting(text).ok_or_else(|| wrong(format!("{text:?} is not of the form `key: value`")))?;
+    fn add(&mut self, line: usize, text: &str) -> Result<(), ConvertError> {
+        let wrong = |problem: String| ConvertError { line, problem };
+        let (key, value) =
+            parse_setting(text).ok_or_else(|| wrong(format!("{text:?} is not of the form `key: value`")))?;
         if self.settings.iter().any(|other| other.key == key) {
             return Err(wrong(format!("{key} is specified twice")));
         }
@@ -77,19 +78,19 @@ impl Config {
 
     /// Takes `net0`, `net1` and so on, in the order of their numbers.
     pub fn take_numbered(&mut self, kind: &str) -> Vec<Setting> {
-        let is_meant = |setting: &Setting| setting.kind() == kind && setting.key != kind;
-        let (mut taken, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.settings).into_iter().partition(is_meant);
+        let is_match = |setting: &Setting| setting.kind() == kind && setting.key != kind;
+        let (mut taken, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.settings).into_iter().partition(is_match);
         self.settings = rest;
         taken.sort_by_key(|setting| (setting.key.len(), setting.key.clone()));
         taken
     }
 
-    pub fn take_number(&mut self, key: &str, default: u64) -> Result<u64, Problem> {
+    pub fn take_number(&mut self, key: &str, default: u64) -> Result<u64, ConvertError> {
         self.take(key).map_or(Ok(default), |setting| setting.number())
     }
 
     /// Everything that nobody took.
-    pub fn rest(self) -> Vec<Setting> {
+    pub fn remaining(self) -> Vec<Setting> {
         self.settings
     }
 }
@@ -100,9 +101,9 @@ impl Setting {
         self.key.trim_end_matches(|letter: char| letter.is_ascii_digit())
     }
 
-    pub fn number(&self) -> Result<u64, Problem> {
+    pub fn number(&self) -> Result<u64, ConvertError> {
         let number = self.value.parse::<u64>();
-        number.map_err(|_| self.wrong(format!("is {:?}; expected a whole number", self.value)))
+        number.map_err(|_| self.error(format!("is {:?}; expected a whole number", self.value)))
     }
 
     pub fn is_on(&self) -> bool {
@@ -123,8 +124,8 @@ impl Setting {
         Properties(parts.collect())
     }
 
-    pub fn wrong(&self, problem: impl Display) -> Problem {
-        Problem {
+    pub fn error(&self, problem: impl Display) -> ConvertError {
+        ConvertError {
             line: self.line,
             problem: format!("{} {problem}", self.key),
         }
@@ -138,7 +139,7 @@ impl Properties {
     }
 
     /// Everything that nobody took, as pairs of key and value.
-    pub fn rest(self) -> Vec<(String, String)> {
+    pub fn remaining(self) -> Vec<(String, String)> {
         self.0
     }
 }
@@ -148,7 +149,7 @@ pub fn is_on(value: &str) -> bool {
 }
 
 /// Replaces codes such as `%0A` by their characters.
-pub fn decoded(text: &str) -> String {
+pub fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {
@@ -175,20 +176,20 @@ mod tests {
             ("%+1", "%+1"),
         ];
         for (text, expected) in table {
-            assert_eq!(decoded(text), expected, "{text}");
+            assert_eq!(percent_decode(text), expected, "{text}");
         }
     }
 
     #[test]
     fn only_the_current_state_of_a_vm_is_read() {
         let text = "# a%3Ab\ncores: 2\nnet10: x\nnet2: y\n\n[PENDING]\ncores: 4\n[before]\nno setting\n";
-        let mut config = Config::read(text).unwrap();
+        let mut config = ProxmoxConfig::read(text).unwrap();
         assert_eq!(config.description, " a:b\n");
         assert_eq!(config.take_number("cores", 1), Ok(2));
         assert_eq!(config.sections, ["PENDING", "before"]);
         let cards: Vec<String> = config.take_numbered("net").into_iter().map(|card| card.key).collect();
         assert_eq!(cards, ["net2", "net10"]);
-        assert!(config.rest().is_empty());
+        assert!(config.remaining().is_empty());
     }
 
     #[test]
@@ -200,6 +201,6 @@ mod tests {
         };
         let mut properties = setting.properties("file");
         assert_eq!(properties.take("file").as_deref(), Some("local:iso/a=b.iso"));
-        assert_eq!(properties.rest(), [("size".to_owned(), "32G".to_owned())]);
+        assert_eq!(properties.remaining(), [("size".to_owned(), "32G".to_owned())]);
     }
 }

@@ -13,10 +13,10 @@ use prost::Message;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::environments::spots::Spots;
-use crate::environments::tree::Place;
-use crate::environments::{in_files, refuse_what_needs, typed};
-use crate::failure::{Exit, Failure};
+use crate::environments::source_map::SourceMap;
+use crate::environments::tree::SourceLocation;
+use crate::environments::{check_required_flags, command_line, with_source_locations};
+use crate::failure::{ExitKind, Failure};
 use crate::fake::{Fake, one};
 
 const FILE: &str = "environment: shop\nvms: {web: {vcpus: 1, memory_mb: 1G}}\n";
@@ -64,7 +64,7 @@ async fn server(plan: EnvironmentPlan, ends: Vec<ApplyEnvironmentResponse>) -> F
 }
 
 /// Runs a command on a file with this text.
-async fn run(fake: &Fake, command: &str, text: &str) -> Exit {
+async fn run(fake: &Fake, command: &str, text: &str) -> ExitKind {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.yaml");
     std::fs::write(&file, text).unwrap();
@@ -75,7 +75,7 @@ async fn run(fake: &Fake, command: &str, text: &str) -> Exit {
 #[tokio::test]
 async fn diff_tells_scripts_whether_there_are_changes() {
     let same = server(plan(&[]), Vec::new()).await;
-    assert_eq!(run(&same, "diff", FILE).await, Exit::Ok);
+    assert_eq!(run(&same, "diff", FILE).await, ExitKind::Ok);
     let other = server(plan(&[("web", Action::Create, "")]), Vec::new()).await;
     assert_eq!(run(&other, "diff --prune", FILE).await as u8, 8);
     let asked: Vec<PlanEnvironmentRequest> = other.requests("PlanEnvironment");
@@ -84,12 +84,12 @@ async fn diff_tells_scripts_whether_there_are_changes() {
         (declared.name.as_str(), declared.vms.len(), asked[0].prune),
         ("shop", 1, true)
     );
-    assert_eq!(run(&other, "diff", "vms: {web: {vcpu: 1}}").await, Exit::Usage);
+    assert_eq!(run(&other, "diff", "vms: {web: {vcpu: 1}}").await, ExitKind::Usage);
     let large = format!(
         "vms: {{web: {{count: 100, cloud_init: {{user_data: {}}}}}}}",
         "x".repeat(11_000)
     );
-    assert_eq!(run(&other, "diff", &large).await, Exit::Usage);
+    assert_eq!(run(&other, "diff", &large).await, ExitKind::Usage);
     assert_eq!(other.calls(), ["PlanEnvironment"]);
 }
 
@@ -97,7 +97,7 @@ async fn diff_tells_scripts_whether_there_are_changes() {
 async fn apply_sends_the_digest_of_the_plan_that_it_showed() {
     let changes = plan(&[("web", Action::Create, ""), ("db", Action::Update, "")]);
     let fake = server(changes, vec![ended(1, State::Done), ended(0, State::Done)]).await;
-    assert_eq!(run(&fake, "apply --yes --restart --force", FILE).await, Exit::Ok);
+    assert_eq!(run(&fake, "apply --yes --restart --force", FILE).await, ExitKind::Ok);
     let applied: Vec<ApplyEnvironmentRequest> = fake.requests("ApplyEnvironment");
     assert_eq!(applied[0].digest, "d1");
     assert!(
@@ -111,26 +111,29 @@ async fn apply_sends_the_digest_of_the_plan_that_it_showed() {
 #[tokio::test]
 async fn apply_changes_nothing_unless_everything_is_agreed() {
     let unchanged = server(plan(&[]), Vec::new()).await;
-    assert_eq!(run(&unchanged, "apply -o json", FILE).await, Exit::Ok);
+    assert_eq!(run(&unchanged, "apply -o json", FILE).await, ExitKind::Ok);
     assert_eq!(unchanged.calls(), ["PlanEnvironment"]);
     // Programs cannot be asked.
     let fake = server(plan(&[("web", Action::Create, "")]), Vec::new()).await;
-    assert_eq!(run(&fake, "apply -o json", FILE).await, Exit::Usage);
+    assert_eq!(run(&fake, "apply -o json", FILE).await, ExitKind::Usage);
     assert_eq!(fake.calls(), ["PlanEnvironment"]);
     let fake = server(plan(&[("web", Action::Rebuild, "rebuild")]), Vec::new()).await;
-    assert_eq!(run(&fake, "apply --yes", FILE).await, Exit::Refused);
+    assert_eq!(run(&fake, "apply --yes", FILE).await, ExitKind::Refused);
     assert_eq!(fake.calls(), ["PlanEnvironment"]);
     // Somebody else may have an `a.yaml`, too.
-    assert_eq!(run(&fake, "apply --yes --prune", "vms: {}").await, Exit::Usage);
+    assert_eq!(run(&fake, "apply --yes --prune", "vms: {}").await, ExitKind::Usage);
     assert_eq!(fake.calls(), ["PlanEnvironment"]);
 }
 
 #[tokio::test]
 async fn an_apply_that_does_not_succeed_says_so_in_its_exit_status() {
     let table = [
-        (Status::failed_precondition("vm db: no host has room"), Exit::Refused),
+        (
+            Status::failed_precondition("vm db: no host has room"),
+            ExitKind::Refused,
+        ),
         // Another server can finish the work.
-        (Status::unavailable("the server stops"), Exit::Unavailable),
+        (Status::unavailable("the server stops"), ExitKind::Unavailable),
     ];
     for (end, exit) in table {
         let calls = AtomicUsize::new(0);
@@ -151,10 +154,14 @@ async fn an_apply_that_does_not_succeed_says_so_in_its_exit_status() {
 
 #[test]
 fn each_mistake_that_the_server_finds_is_a_line_with_its_place() {
-    let mut spots = Spots::default();
+    let mut spots = SourceMap::default();
     for (index, (name, line)) in [("web", 7), ("db", 3)].into_iter().enumerate() {
         let file = "a.yaml".into();
-        spots.note(&format!("vms[{index}]"), &Place { file, line }, &format!("vms.{name}"));
+        spots.record(
+            &format!("vms[{index}]"),
+            &SourceLocation { file, line },
+            &format!("vms.{name}"),
+        );
     }
     let mut details = ErrorDetails::new();
     let mut message = "invalid environment: ".to_owned();
@@ -163,7 +170,7 @@ fn each_mistake_that_the_server_finds_is_a_line_with_its_place() {
         message.push_str(&format!("{field} is 0, allowed is 1 to 255; "));
     }
     let status = Status::with_error_details(Code::InvalidArgument, message, details);
-    let text = in_files(Failure::refused("compare", &status), &spots).for_people();
+    let text = with_source_locations(Failure::refused("compare", &status), &spots).to_text();
     let expected = "plasmavmc: cannot compare: found 2 errors
   a.yaml:3: vms.db.vcpus is missing, allowed is 1 to 255
   a.yaml:7: vms.web.vcpus is missing, allowed is 1 to 255";
@@ -173,12 +180,12 @@ fn each_mistake_that_the_server_finds_is_a_line_with_its_place() {
 #[test]
 fn what_needs_a_flag_is_told_with_the_command_to_type() {
     let words = ["apply", "-f", "my shop.yaml"].map(OsString::from);
-    let command = typed(words.into_iter());
+    let command = command_line(words.into_iter());
     assert_eq!(command, "plasmavmc apply -f 'my shop.yaml'");
     let plan = plan(&[("db", Action::Rebuild, "rebuild"), ("web", Action::Update, "")]);
-    let text = refuse_what_needs(&plan, "apply shop", &command)
+    let text = check_required_flags(&plan, "apply shop", &command)
         .unwrap_err()
-        .for_people();
+        .to_text();
     assert!(text.contains("vm db requires --rebuild db: disks only grow"), "{text}");
     assert!(
         text.contains("plasmavmc apply -f 'my shop.yaml' --rebuild db"),

@@ -5,24 +5,24 @@ use std::path::{Path, PathBuf};
 use plasmavmc_proto::api::DeclaredEnvironment;
 use serde_json::Value as Json;
 
-use crate::environments::files::{Source, read_all};
-use crate::environments::mistakes_text;
-use crate::environments::read::{Declared, declared};
+use crate::environments::files::{ParsedFiles, read_all};
+use crate::environments::format_errors;
+use crate::environments::read::{ParsedEnvironment, parse_environment};
 use crate::environments::schema::schema;
 use crate::environments::tree::parse;
 
-fn read(text: &str) -> Result<Declared, String> {
+fn read(text: &str) -> Result<ParsedEnvironment, String> {
     let included = |name: &str| Ok::<_, String>(format!("text of {name}"));
-    let (documents, mistakes) = match parse(&"a.yaml".into(), text, &included) {
+    let (documents, errors) = match parse(&"a.yaml".into(), text, &included) {
         Ok(documents) => (documents, Vec::new()),
-        Err(mistakes) => (Vec::new(), mistakes),
+        Err(errors) => (Vec::new(), errors),
     };
-    let source = Source {
+    let source = ParsedFiles {
         documents,
-        mistakes,
-        usual_name: Some("a".to_owned()),
+        errors,
+        default_name: Some("a".to_owned()),
     };
-    declared(source).map_err(|mistakes| mistakes_text(&mistakes))
+    parse_environment(source).map_err(|errors| format_errors(&errors))
 }
 
 pub fn environment(text: &str) -> DeclaredEnvironment {
@@ -459,8 +459,8 @@ fn examples() -> Vec<PathBuf> {
 fn the_examples_declare_what_they_say() {
     let examples = examples();
     let counts = examples.iter().map(|file| {
-        let declared = declared(read_all(std::slice::from_ref(file)).unwrap());
-        let declared = declared.unwrap_or_else(|mistakes| panic!("{}", mistakes_text(&mistakes)));
+        let declared = parse_environment(read_all(std::slice::from_ref(file)).unwrap());
+        let declared = declared.unwrap_or_else(|mistakes| panic!("{}", format_errors(&mistakes)));
         assert!(declared.warnings.is_empty(), "{:?}", declared.warnings);
         declared.environment.vms.len()
     });

@@ -5,24 +5,24 @@ use std::io::Read;
 use tokio::sync::mpsc;
 
 /// Ctrl-], as in telnet and virsh.
-const LEAVE: u8 = 0x1d;
+const DETACH_KEY: u8 = 0x1d;
 /// How many pieces may wait to be sent; more input stays in the pipe.
-const WAITING: usize = 16;
+const MAX_QUEUED_CHUNKS: usize = 16;
 
 /// A piece of input.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Key {
+pub enum InputEvent {
     Bytes(Vec<u8>),
     /// Ctrl-] on a terminal.
-    Leave,
+    Detach,
     /// The input has ended.
-    End,
+    Eof,
 }
 
 /// Reads standard input until it ends or the receiver is dropped. A read cannot be interrupted, so the thread is left
 /// behind when the program ends.
-pub fn keys(is_terminal: bool) -> mpsc::Receiver<Key> {
-    let (sender, keys) = mpsc::channel(WAITING);
+pub fn spawn_reader(is_terminal: bool) -> mpsc::Receiver<InputEvent> {
+    let (sender, keys) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let reader = std::thread::Builder::new().name("standard input".to_owned());
     // If the thread cannot start, the channel closes, which is the end of the input.
     let _ = reader.spawn(move || {
@@ -41,21 +41,21 @@ pub fn keys(is_terminal: bool) -> mpsc::Receiver<Key> {
             }
         }
         // The receiver may be gone already.
-        let _ = sender.blocking_send(Key::End);
+        let _ = sender.blocking_send(InputEvent::Eof);
     });
     keys
 }
 
 /// On a terminal, keys before Ctrl-] are still sent. Piped input is passed on unchanged.
-fn split(bytes: &[u8], is_terminal: bool) -> Vec<Key> {
-    let leave = bytes.iter().position(|byte| is_terminal && *byte == LEAVE);
+fn split(bytes: &[u8], is_terminal: bool) -> Vec<InputEvent> {
+    let leave = bytes.iter().position(|byte| is_terminal && *byte == DETACH_KEY);
     let mut keys = Vec::new();
     let sent = &bytes[..leave.unwrap_or(bytes.len())];
     if !sent.is_empty() {
-        keys.push(Key::Bytes(sent.to_vec()));
+        keys.push(InputEvent::Bytes(sent.to_vec()));
     }
     if leave.is_some() {
-        keys.push(Key::Leave);
+        keys.push(InputEvent::Detach);
     }
     keys
 }
@@ -66,10 +66,10 @@ mod tests {
 
     #[test]
     fn ctrl_bracket_leaves_a_terminal_only() {
-        let bytes = |text: &str| Key::Bytes(text.as_bytes().to_vec());
+        let bytes = |text: &str| InputEvent::Bytes(text.as_bytes().to_vec());
         assert_eq!(split(b"ls\r", true), [bytes("ls\r")]);
-        assert_eq!(split(b"ls\x1dmore", true), [bytes("ls"), Key::Leave]);
-        assert_eq!(split(b"\x1d", true), [Key::Leave]);
+        assert_eq!(split(b"ls\x1dmore", true), [bytes("ls"), InputEvent::Detach]);
+        assert_eq!(split(b"\x1d", true), [InputEvent::Detach]);
         assert_eq!(split(b"ls\x1dmore", false), [bytes("ls\u{1d}more")]);
     }
 }

@@ -9,7 +9,7 @@ mod terminal;
 
 use std::io::IsTerminal;
 
-use session::{Left, Session};
+use session::{ConsoleExit, ConsoleSession};
 use terminal::RawTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -20,11 +20,11 @@ use crate::failure::Failure;
 pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let is_terminal = std::io::stdin().is_terminal();
     // A missing VM is reported before the terminal settings change.
-    let session = Session::open(&context.client, &args.vm, args.no_history).await?;
-    let keys = input::keys(is_terminal);
+    let session = ConsoleSession::open(&context.client, &args.vm, args.no_history).await?;
+    let keys = input::spawn_reader(is_terminal);
     let linger = (!is_terminal).then_some(args.linger);
     let raw = if is_terminal {
-        context.screen.note(&format!(
+        context.screen.print_note(&format!(
             "connected to the console of {}; press Ctrl-] to detach",
             args.vm
         ));
@@ -33,27 +33,29 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
         None
     };
     let mut out = std::io::stdout();
-    let left = tokio::select! {
-        left = session.carry(&context.client, keys, &mut out, linger) => left,
-        signal = any_signal() => signal.map(|()| Left::ByUser),
+    let exit = tokio::select! {
+        exit = session.relay(&context.client, keys, &mut out, linger) => exit,
+        signal = wait_for_signal() => signal.map(|()| ConsoleExit::Detached),
     };
     drop(raw);
     if is_terminal {
-        context.screen.note("");
-        match &left {
-            Ok(Left::ByUser) => context.screen.note(&format!(
+        context.screen.print_note("");
+        match &exit {
+            Ok(ConsoleExit::Detached) => context.screen.print_note(&format!(
                 "detached from the console of {}; the VM is not affected",
                 args.vm
             )),
-            Ok(Left::Closed) => context.screen.note(&format!("the console of {} was closed", args.vm)),
+            Ok(ConsoleExit::Closed) => context
+                .screen
+                .print_note(&format!("the console of {} was closed", args.vm)),
             Err(_) => {}
         }
     }
-    left.map(|_| ())
+    exit.map(|_| ())
 }
 
 /// Waits for a signal that asks the program to end. In a raw terminal Ctrl-C is an ordinary key.
-async fn any_signal() -> Result<(), Failure> {
+async fn wait_for_signal() -> Result<(), Failure> {
     let listen = |kind| signal(kind).map_err(|error| Failure::io("listen for signals", error));
     let mut terminate = listen(SignalKind::terminate())?;
     let mut hang_up = listen(SignalKind::hangup())?;

@@ -9,48 +9,48 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::input::Key;
-use crate::client::{Client, may_go_on};
+use super::input::InputEvent;
+use crate::client::{Client, is_retryable};
 use crate::failure::Failure;
 
 /// How many pieces of input may wait for the server.
-const WAITING: usize = 16;
+const MAX_QUEUED_CHUNKS: usize = 16;
 /// How long to look for a server that has the console; the VM's own server may be restarting.
-const RECONNECT_WITHIN: Duration = Duration::from_secs(30);
-const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// How long to wait for the reason after the server stopped reading.
-const LAST_WORD_WITHIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Left {
-    ByUser,
+pub enum ConsoleExit {
+    Detached,
     /// The server closed it: the VM is gone.
     Closed,
 }
 
 /// An open console.
 #[derive(Debug)]
-pub struct Session {
+pub struct ConsoleSession {
     vm: String,
     to_guest: mpsc::Sender<ConsoleInput>,
     from_guest: Streaming<ConsoleOutput>,
 }
 
 /// Input that is still to be sent.
-struct Input {
-    keys: mpsc::Receiver<Key>,
-    has_ended: bool,
+struct InputQueue {
+    keys: mpsc::Receiver<InputEvent>,
+    is_eof: bool,
     /// Sent when the server accepts it. Until then no more input is read, but the guest's output is still shown.
     pending: Option<Vec<u8>>,
 }
 
-impl Session {
+impl ConsoleSession {
     pub async fn open(client: &Client, vm: &str, no_history: bool) -> Result<Self, Failure> {
-        let doing = format!("open the console of {vm}");
+        let action = format!("open the console of {vm}");
         let attempt = |channel, _| async move {
-            let (to_guest, input) = mpsc::channel(WAITING);
+            let (to_guest, input) = mpsc::channel(MAX_QUEUED_CHUNKS);
             let first = ConsoleInput {
                 id: vm.to_owned(),
                 no_history,
@@ -62,7 +62,7 @@ impl Session {
             let from_guest = client.console(ReceiverStream::new(input)).await?.into_inner();
             Ok((to_guest, from_guest))
         };
-        let (to_guest, from_guest) = client.go_round(&doing, None, attempt).await?;
+        let (to_guest, from_guest) = client.try_servers(&action, None, attempt).await?;
         Ok(Self {
             vm: vm.to_owned(),
             to_guest,
@@ -72,102 +72,102 @@ impl Session {
 
     /// Copies bytes in both directions until one side ends the session, and reconnects after breaks. `linger`: after
     /// the end of the input, leave once the guest has been silent for this long.
-    pub async fn carry(
+    pub async fn relay(
         mut self,
         client: &Client,
-        keys: mpsc::Receiver<Key>,
+        keys: mpsc::Receiver<InputEvent>,
         out: &mut impl Write,
         linger: Option<Duration>,
-    ) -> Result<Left, Failure> {
-        let mut input = Input {
+    ) -> Result<ConsoleExit, Failure> {
+        let mut input = InputQueue {
             keys,
-            has_ended: false,
+            is_eof: false,
             pending: None,
         };
         loop {
-            match self.carry_until_break(&mut input, out, linger).await? {
-                Some(left) => return Ok(left),
-                None => self = self.taken_up_again(client, out).await?,
+            match self.relay_until_disconnect(&mut input, out, linger).await? {
+                Some(exit) => return Ok(exit),
+                None => self = self.reconnect(client, out).await?,
             }
         }
     }
 
     /// `None`: the connection broke.
-    async fn carry_until_break(
+    async fn relay_until_disconnect(
         &mut self,
-        input: &mut Input,
+        input: &mut InputQueue,
         out: &mut impl Write,
         linger: Option<Duration>,
-    ) -> Result<Option<Left>, Failure> {
+    ) -> Result<Option<ConsoleExit>, Failure> {
         loop {
-            let silence = if input.has_ended { linger } else { None };
+            let silence = if input.is_eof { linger } else { None };
             tokio::select! {
-                key = input.keys.recv(), if !input.has_ended && input.pending.is_none() => {
-                    match key.unwrap_or(Key::End) {
-                        Key::Leave => return Ok(Some(Left::ByUser)),
-                        Key::End if linger.is_none() => return Ok(Some(Left::ByUser)),
-                        Key::End => input.has_ended = true,
-                        Key::Bytes(data) => input.pending = Some(data),
+                key = input.keys.recv(), if !input.is_eof && input.pending.is_none() => {
+                    match key.unwrap_or(InputEvent::Eof) {
+                        InputEvent::Detach => return Ok(Some(ConsoleExit::Detached)),
+                        InputEvent::Eof if linger.is_none() => return Ok(Some(ConsoleExit::Detached)),
+                        InputEvent::Eof => input.is_eof = true,
+                        InputEvent::Bytes(data) => input.pending = Some(data),
                     }
                 }
-                place = self.to_guest.reserve(), if input.pending.is_some() => match place {
-                    Ok(place) => {
+                permit = self.to_guest.reserve(), if input.pending.is_some() => match permit {
+                    Ok(permit) => {
                         let data = input.pending.take().unwrap_or_default();
-                        place.send(ConsoleInput { data, ..ConsoleInput::default() });
+                        permit.send(ConsoleInput { data, ..ConsoleInput::default() });
                     }
                     // The server no longer reads; its response stream has the reason.
                     Err(_) => break,
                 },
                 output = self.from_guest.message() => match output {
                     Ok(Some(output)) => show(out, &output)?,
-                    end => return self.end_of(end.err()),
+                    end => return self.classify_end(end.err()),
                 },
-                () = silent_for(silence) => return Ok(Some(Left::ByUser)),
+                () = idle_timer(silence) => return Ok(Some(ConsoleExit::Detached)),
             }
         }
-        self.last_word(out).await
+        self.drain_output(out).await
     }
 
     /// Reads the remaining responses when nothing can be sent any more.
-    async fn last_word(&mut self, out: &mut impl Write) -> Result<Option<Left>, Failure> {
+    async fn drain_output(&mut self, out: &mut impl Write) -> Result<Option<ConsoleExit>, Failure> {
         loop {
-            match tokio::time::timeout(LAST_WORD_WITHIN, self.from_guest.message()).await {
+            match tokio::time::timeout(DRAIN_TIMEOUT, self.from_guest.message()).await {
                 Ok(Ok(Some(output))) => show(out, &output)?,
-                Ok(end) => return self.end_of(end.err()),
+                Ok(end) => return self.classify_end(end.err()),
                 Err(_) => return Ok(None),
             }
         }
     }
 
-    fn end_of(&self, status: Option<Status>) -> Result<Option<Left>, Failure> {
+    fn classify_end(&self, status: Option<Status>) -> Result<Option<ConsoleExit>, Failure> {
         match status {
-            None => Ok(Some(Left::Closed)),
-            Some(status) if may_go_on(&status) => Ok(None),
+            None => Ok(Some(ConsoleExit::Closed)),
+            Some(status) if is_retryable(&status) => Ok(None),
             Some(status) => {
-                let doing = format!("continue the console session of {}", self.vm);
-                Err(Failure::refused(doing, &status))
+                let action = format!("continue the console session of {}", self.vm);
+                Err(Failure::refused(action, &status))
             }
         }
     }
 
-    async fn taken_up_again(self, client: &Client, out: &mut impl Write) -> Result<Self, Failure> {
-        tell(out, "connection lost, trying another server")?;
-        let begun = Instant::now();
+    async fn reconnect(self, client: &Client, out: &mut impl Write) -> Result<Self, Failure> {
+        write_notice(out, "connection lost, trying another server")?;
+        let started = Instant::now();
         loop {
-            tokio::time::sleep(RECONNECT_PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             match Self::open(client, &self.vm, true).await {
                 Ok(session) => {
-                    tell(out, "reconnected; some output may be missing")?;
+                    write_notice(out, "reconnected; some output may be missing")?;
                     return Ok(session);
                 }
-                Err(Failure::Nobody { .. }) if begun.elapsed() < RECONNECT_WITHIN => {}
+                Err(Failure::NoServerAvailable { .. }) if started.elapsed() < RECONNECT_TIMEOUT => {}
                 Err(failure) => return Err(failure),
             }
         }
     }
 }
 
-async fn silent_for(silence: Option<Duration>) {
+async fn idle_timer(silence: Option<Duration>) {
     match silence {
         Some(silence) => tokio::time::sleep(silence).await,
         None => std::future::pending().await,
@@ -176,7 +176,7 @@ async fn silent_for(silence: Option<Duration>) {
 
 fn show(out: &mut impl Write, output: &ConsoleOutput) -> Result<(), Failure> {
     if output.lost_bytes > 0 {
-        tell(
+        write_notice(
             out,
             &format!("{} bytes were lost: this terminal is too slow", output.lost_bytes),
         )?;
@@ -185,7 +185,7 @@ fn show(out: &mut impl Write, output: &ConsoleOutput) -> Result<(), Failure> {
 }
 
 /// Prints a line of this program between the guest's output, possibly in a raw terminal.
-fn tell(out: &mut impl Write, text: &str) -> Result<(), Failure> {
+fn write_notice(out: &mut impl Write, text: &str) -> Result<(), Failure> {
     write(out, format!("\r\n[plasmavmc: {text}]\r\n").as_bytes())
 }
 

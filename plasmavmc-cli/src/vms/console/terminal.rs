@@ -9,22 +9,22 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 pub struct RawTerminal {
     /// A separate descriptor, because standard input may be closed earlier.
     terminal: OwnedFd,
-    before: Termios,
+    original: Termios,
 }
 
 impl RawTerminal {
     pub fn enter() -> io::Result<Self> {
-        Self::on(io::stdin().as_fd())
+        Self::enter_fd(io::stdin().as_fd())
     }
 
-    fn on(terminal: BorrowedFd<'_>) -> io::Result<Self> {
-        let before = tcgetattr(terminal)?;
-        let mut raw = before.clone();
+    fn enter_fd(terminal: BorrowedFd<'_>) -> io::Result<Self> {
+        let original = tcgetattr(terminal)?;
+        let mut raw = original.clone();
         raw.make_raw();
         tcsetattr(terminal, OptionalActions::Now, &raw)?;
         Ok(Self {
             terminal: terminal.try_clone_to_owned()?,
-            before,
+            original,
         })
     }
 }
@@ -32,7 +32,7 @@ impl RawTerminal {
 impl Drop for RawTerminal {
     fn drop(&mut self) {
         // If the terminal is gone, there is nothing to restore.
-        let _ = tcsetattr(&self.terminal, OptionalActions::Flush, &self.before);
+        let _ = tcsetattr(&self.terminal, OptionalActions::Flush, &self.original);
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
     fn the_terminal_is_given_back_as_it_was() {
         let (_master, slave) = terminal();
         assert!(is_cooked(&slave));
-        let raw = RawTerminal::on(slave.as_fd()).unwrap();
+        let raw = RawTerminal::enter_fd(slave.as_fd()).unwrap();
         let modes = tcgetattr(&slave).unwrap().local_modes;
         assert!(!modes.intersects(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG));
         drop(raw);
@@ -73,7 +73,7 @@ mod tests {
     fn a_panic_gives_it_back_too() {
         let (_master, slave) = terminal();
         let panicked = std::panic::catch_unwind(|| {
-            let _raw = RawTerminal::on(slave.as_fd()).unwrap();
+            let _raw = RawTerminal::enter_fd(slave.as_fd()).unwrap();
             panic!("on purpose");
         });
         assert!(panicked.is_err() && is_cooked(&slave));

@@ -6,19 +6,19 @@ use super::*;
 use crate::networks::exposed;
 use crate::samples::{Cluster, vm_id};
 use crate::snapshots::tests::{replaced_with, snapshot};
-use crate::stored::{Amounts, Limits};
+use crate::stored::{QuotaAmounts, UserScope};
 use crate::view::Stored;
 
 fn bob() -> UserName {
     UserName::new("bob").unwrap()
 }
 
-fn user(most: Amounts) -> User {
-    let limits = Limits {
+fn user(quota: QuotaAmounts) -> User {
+    let limits = UserScope {
         networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
-        most,
+        quota,
     };
     User {
         password_hash: None,
@@ -36,10 +36,10 @@ fn owned(owner: &str) -> impl Fn(&mut VmSpecFields) {
 }
 
 /// VM 1 is Bob's, VM 2 is Alice's, and VM 3 has no label. Each has 1024 MB of memory.
-fn cluster(most: Amounts) -> (Scope, ClusterView) {
+fn cluster(most: QuotaAmounts) -> (Scope, ClusterView) {
     let cluster = Cluster::of_hosts(1).with_vm_of(1, owned("bob"));
     let mut view = cluster.with_vm_of(2, owned("alice")).with_vm(3).view;
-    let scope = Scope::of(&bob(), &user(most));
+    let scope = Scope::for_user(&bob(), &user(most));
     view.users.insert(bob(), Stored::new(user(most), 7));
     (scope, view)
 }
@@ -50,29 +50,32 @@ fn spec(view: &ClusterView, vm: u32) -> VmSpec {
 
 #[test]
 fn a_limited_user_sees_only_vms_with_the_label() {
-    let (scope, view) = cluster(Amounts::default());
+    let (scope, view) = cluster(QuotaAmounts::default());
     for (vm, is_bobs, is_known) in [(1, true, true), (2, false, false), (3, false, false), (4, false, true)] {
-        assert_eq!(scope.sees(&view, vm_id(vm)), is_bobs, "{vm}");
-        assert_eq!(scope.sees_or_saw(&view, vm_id(vm)), is_known, "{vm}");
-        assert!(Scope::All.sees(&view, vm_id(vm)), "{vm}");
+        assert_eq!(scope.can_see(&view, vm_id(vm)), is_bobs, "{vm}");
+        assert_eq!(scope.is_visible_or_removed(&view, vm_id(vm)), is_known, "{vm}");
+        assert!(Scope::All.can_see(&view, vm_id(vm)), "{vm}");
     }
 }
 
 #[test]
 fn a_limited_user_is_not_told_the_names_of_other_vms() {
-    let (scope, mut view) = cluster(Amounts::default());
+    let (scope, mut view) = cluster(QuotaAmounts::default());
     let port = NonZeroU16::new(8080).unwrap();
     view.put(Entry::ExposedPort(port, vm_id(2)), 1);
-    let told = scope.told(&view);
+    let told = scope.redacted_view(&view);
     for (vm, is_found) in [("vm1", true), ("vm2", false), ("102", false), ("vm3", false)] {
-        assert_eq!(told.find(&vm.parse().unwrap()).is_some(), is_found, "{vm}");
-        assert!(Scope::All.told(&view).find(&vm.parse().unwrap()).is_some(), "{vm}");
+        assert_eq!(told.find_vm(&vm.parse().unwrap()).is_some(), is_found, "{vm}");
+        assert!(
+            Scope::All.redacted_view(&view).find_vm(&vm.parse().unwrap()).is_some(),
+            "{vm}"
+        );
     }
     assert_eq!(told.vm_name(vm_id(1)), "vm1");
     let exposing = spec(&view, 1).edit(|fields| {
         fields.exposed_ports = vec![ExposedPort { port, guest_port: port }];
     });
-    let refused = format!("{:?}", exposed::refusals(&told, &exposing.unwrap(), None));
+    let refused = format!("{:?}", exposed::check_ports(&told, &exposing.unwrap(), None));
     assert!(
         refused.contains("which is already used by VM of-another-user"),
         "{refused}"
@@ -91,7 +94,7 @@ fn disk(size_mb: u64) -> Disk {
 #[track_caller]
 fn check(most: [u64; 3], vm: u32, memory_mb: u64, disk_mb: u64, expected: Option<&str>) {
     let [vms, memory, disks] = most;
-    let most = Amounts {
+    let most = QuotaAmounts {
         vms,
         memory_mb: memory,
         disk_mb: disks,
@@ -101,7 +104,7 @@ fn check(most: [u64; 3], vm: u32, memory_mb: u64, disk_mb: u64, expected: Option
         fields.memory_mb = memory_mb;
         fields.disks = vec![disk(disk_mb)];
     });
-    let charged = scope.charged(&view, vm_id(vm), &wanted.unwrap(), Transaction::new());
+    let charged = scope.charge_vm(&view, vm_id(vm), &wanted.unwrap(), Transaction::new());
     match (charged, expected) {
         (Ok(_), None) => {}
         (Err(refused), Some(words)) => assert!(refused.message.contains(words), "{}", refused.message),
@@ -128,24 +131,24 @@ fn a_quota_counts_what_the_vms_of_the_user_take_and_says_what_is_missing() {
 
 #[test]
 fn of_two_changes_that_take_more_only_one_succeeds() {
-    let most = Amounts {
+    let most = QuotaAmounts {
         vms: 2,
-        ..Amounts::default()
+        ..QuotaAmounts::default()
     };
     let (scope, mut view) = cluster(most);
     let wanted = spec(&view, 1);
-    let new = |vm| scope.charged(&view, vm_id(vm), &wanted, Transaction::new()).unwrap();
+    let new = |vm| scope.charge_vm(&view, vm_id(vm), &wanted, Transaction::new()).unwrap();
     let (one, other) = (new(4), new(5));
     assert!(one.apply_to(&mut view, 8));
     assert!(!other.apply_to(&mut view, 9));
     view.users.clear();
-    let refused = scope.charged(&view, vm_id(4), &wanted, Transaction::new());
+    let refused = scope.charge_vm(&view, vm_id(4), &wanted, Transaction::new());
     assert_eq!(refused.unwrap_err().reason, "USER_CHANGED");
 }
 
 #[test]
 fn the_limits_of_a_user_are_stored_as_ever() {
-    let limits = user(Amounts {
+    let limits = user(QuotaAmounts {
         vms: 5,
         memory_mb: 8192,
         disk_mb: 200,
@@ -153,15 +156,15 @@ fn the_limits_of_a_user_are_stored_as_ever() {
     .only;
     let stored = r#"{"key":"owner","value":"bob","most":{"vms":5,"memory_mb":8192,"disk_mb":200}}"#;
     assert_eq!(serde_json::to_string(&limits).unwrap(), stored);
-    assert_eq!(serde_json::from_str::<Option<Limits>>(stored).unwrap(), limits);
+    assert_eq!(serde_json::from_str::<Option<UserScope>>(stored).unwrap(), limits);
 }
 
 #[test]
 fn a_limited_user_gets_no_other_network_and_no_higher_priority() {
-    let (scope, view) = cluster(Amounts::default());
+    let (scope, view) = cluster(QuotaAmounts::default());
     let is_allowed = |edit: &dyn Fn(&mut VmSpecFields)| {
         let wanted = spec(&view, 1).edit(edit).unwrap();
-        scope.charged(&view, vm_id(1), &wanted, Transaction::new()).is_ok()
+        scope.charge_vm(&view, vm_id(1), &wanted, Transaction::new()).is_ok()
     };
     for (network, expected) in [("private", true), ("lan", false)] {
         let (name, mac) = (ShortName::new("net0").unwrap(), "52:54:00:00:00:01".parse().unwrap());
@@ -178,7 +181,7 @@ fn a_limited_user_gets_no_other_network_and_no_higher_priority() {
 
 #[test]
 fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
-    let most = Amounts {
+    let most = QuotaAmounts {
         vms: 0,
         memory_mb: 3000,
         disk_mb: 1500,
@@ -197,10 +200,10 @@ fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
         view.users.insert(bob(), Stored::new(user(most), 7));
         let second = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
         assert_eq!(
-            scope.charged(&view, vm_id(4), &second, Transaction::new()).is_ok(),
+            scope.charge_vm(&view, vm_id(4), &second, Transaction::new()).is_ok(),
             fits
         );
-        assert!(scope.charged_snapshot(&view, vm_id(1), Transaction::new()).is_err());
+        assert!(scope.charge_snapshot(&view, vm_id(1), Transaction::new()).is_err());
     }
 }
 
@@ -210,18 +213,18 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
         let mut cluster = crate::snapshots::tests::with_disk(Cluster::of_hosts(1), 1, 1).change(1, |record| {
             record.with_spec(record.spec().edit(owned("bob")).unwrap()).unwrap()
         });
-        let user = user(Amounts {
+        let user = user(QuotaAmounts {
             disk_mb,
-            ..Amounts::default()
+            ..QuotaAmounts::default()
         });
         cluster.view.users.insert(bob(), Stored::new(user.clone(), 7));
-        (Scope::of(&bob(), &user), cluster)
+        (Scope::for_user(&bob(), &user), cluster)
     };
     for (disk_mb, is_allowed) in [(0, true), (100, false)] {
         let (scope, Cluster { view, .. }) = with_quota(disk_mb);
         let without = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
         assert_eq!(
-            scope.charged(&view, vm_id(1), &without, Transaction::new()).is_ok(),
+            scope.charge_vm(&view, vm_id(1), &without, Transaction::new()).is_ok(),
             is_allowed
         );
     }
@@ -234,7 +237,7 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
         });
         assert_eq!(
             scope
-                .charged_snapshot(&cluster.view, vm_id(1), Transaction::new())
+                .charge_snapshot(&cluster.view, vm_id(1), Transaction::new())
                 .is_ok(),
             is_allowed
         );
@@ -243,20 +246,20 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
 
 #[test]
 fn a_limited_user_cannot_charge_a_vm_to_another_one() {
-    let (scope, mut view) = cluster(Amounts::default());
-    let mut carol = user(Amounts::default());
+    let (scope, mut view) = cluster(QuotaAmounts::default());
+    let mut carol = user(QuotaAmounts::default());
     carol.only.as_mut().unwrap().key = LabelKey::new("team").unwrap();
     view.users
         .insert(UserName::new("carol").unwrap(), Stored::new(carol, 7));
     view.users.insert(
         UserName::new("bobs-script").unwrap(),
-        Stored::new(user(Amounts::default()), 7),
+        Stored::new(user(QuotaAmounts::default()), 7),
     );
     for (key, is_allowed) in [("colour", true), ("team", false)] {
         let label = (LabelKey::new(key).unwrap(), LabelValue::new("bob").unwrap());
         let wanted = spec(&view, 1).edit(|fields| fields.labels.extend([label])).unwrap();
         assert_eq!(
-            scope.charged(&view, vm_id(4), &wanted, Transaction::new()).is_ok(),
+            scope.charge_vm(&view, vm_id(4), &wanted, Transaction::new()).is_ok(),
             is_allowed
         );
     }

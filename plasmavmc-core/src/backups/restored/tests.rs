@@ -25,14 +25,14 @@ fn original() -> VmSpec {
     fields.nics = vec![Nic::new(name("eth"), mac, NicNetwork::User)];
     fields.boot_order = vec![name("device"), name("root"), name("eth")];
     fields.affinity.hosts = vec![HostName::new("gone").unwrap()];
-    fields.ready_when = Some(ReadyWhen::Port(80.try_into().unwrap()));
+    fields.ready_when = Some(ReadyCondition::Port(80.try_into().unwrap()));
     VmSpec::new(fields).unwrap()
 }
 
-fn restored(purpose: Purpose) -> VmSpec {
+fn restored(purpose: RestoreMode) -> VmSpec {
     let (old, saved) = (original(), ["root".to_owned()].into());
     let view = Cluster::of_hosts(1).view;
-    adapted(&view, (&old, &saved), (vm_id(9), &old.name), purpose)
+    adapt_spec(&view, (&old, &saved), (vm_id(9), &old.name), purpose)
         .unwrap()
         .spec
 }
@@ -41,49 +41,49 @@ fn restored(purpose: Purpose) -> VmSpec {
 fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
     let (old, same, copy, test) = (
         original(),
-        restored(Purpose::Same),
-        restored(Purpose::Copy),
-        restored(Purpose::Test),
+        restored(RestoreMode::Original),
+        restored(RestoreMode::Copy),
+        restored(RestoreMode::Test),
     );
     assert_eq!((&same.nics, same.disks.len()), (&old.nics, 2));
     assert!(same.disks[0].backing.is_empty() && same.affinity.hosts.is_empty());
     assert!(copy.nics[0].mac != old.nics[0].mac && copy.disks.len() == 1);
     assert!(test.nics.is_empty());
-    assert!(matches!(&test.ready_when, Some(ReadyWhen::Script(script)) if script.contains(":0050 ")));
+    assert!(matches!(&test.ready_when, Some(ReadyCondition::Script(script)) if script.contains(":0050 ")));
 }
 
 #[test]
 fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
     let mut view = Cluster::of_hosts(2).view;
-    let spec = restored(Purpose::Copy);
-    let record = VmRecord::create(vm_id(9), number_for(&view, None).unwrap(), spec.clone()).unwrap();
-    let record = record.with_power(plasmavmc_types::PowerWanted::Off).unwrap();
-    check_free(&view, vm_id(9), &spec).unwrap();
+    let spec = restored(RestoreMode::Copy);
+    let record = VmRecord::create(vm_id(9), choose_number(&view, None).unwrap(), spec.clone()).unwrap();
+    let record = record.with_power(plasmavmc_types::DesiredPower::Off).unwrap();
+    check_no_conflicts(&view, vm_id(9), &spec).unwrap();
     let write = create(&view, record, (host_id(2), operation_id(1)), None).unwrap();
-    assert!(write.unguarded().is_empty() && write.apply_to(&mut view, 900));
-    let home = crate::snapshots::AtHome::of(&view, vm_id(9)).unwrap();
+    assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900));
+    let home = crate::snapshots::VmDisks::resolve(&view, vm_id(9)).unwrap();
     assert_eq!((home.host, home.disks().len()), (host_id(2), 1));
-    assert!(is_off(&view.vms[&vm_id(9)]) && crate::snapshots::holds_back(&view, vm_id(9)).is_some());
-    assert!(check_free(&view, vm_id(8), &spec).is_err());
+    assert!(is_off(&view.vms[&vm_id(9)]) && crate::snapshots::start_blocker(&view, vm_id(9)).is_some());
+    assert!(check_no_conflicts(&view, vm_id(8), &spec).is_err());
 }
 
 #[test]
 fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
     let is_deleted = |purpose, hours: u64| {
         let mut view = Cluster::of_hosts(1).view;
-        let record = VmRecord::create(vm_id(9), number_for(&view, None).unwrap(), restored(purpose))
+        let record = VmRecord::create(vm_id(9), choose_number(&view, None).unwrap(), restored(purpose))
             .unwrap()
             .into_temporary();
         let now_ms = record.created_at_ms() + hours * 3_600_000;
         let write = create(&view, record, (host_id(1), operation_id(1)), None).unwrap();
         assert!(write.apply_to(&mut view, 900));
         let is_deleted = crate::backups::expired_vms(&view, host_id(1), now_ms) == [vm_id(9)];
-        let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_MS).is_empty();
+        let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_DELAY_MS).is_empty();
         assert_eq!(is_reported, is_deleted, "if it is still there later");
         is_deleted
     };
-    assert!(is_deleted(Purpose::Test, 0) && is_deleted(Purpose::Open, 24));
-    assert!(!is_deleted(Purpose::Open, 23) && !is_deleted(Purpose::Copy, 24));
+    assert!(is_deleted(RestoreMode::Test, 0) && is_deleted(RestoreMode::Open, 24));
+    assert!(!is_deleted(RestoreMode::Open, 23) && !is_deleted(RestoreMode::Copy, 24));
 }
 
 #[test]
@@ -92,7 +92,11 @@ fn a_successor_has_the_settings_of_its_predecessor_and_the_disks_of_the_backup()
         fields.memory_mb = 4096;
         fields.disks = vec![disk("newer")];
     });
-    let settings = |cluster: &Cluster| Predecessor::of(&cluster.view, vm_id(1)).settings(&original()).unwrap();
+    let settings = |cluster: &Cluster| {
+        Predecessor::of(&cluster.view, vm_id(1))
+            .successor_spec(&original())
+            .unwrap()
+    };
     let spec = settings(&cluster);
     let disks: Vec<&str> = spec.disks.iter().map(|disk| disk.name.as_str()).collect();
     assert_eq!((spec.memory_mb, disks), (4096, vec!["root", "device", "newer"]));
@@ -110,13 +114,13 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
     view.put(Entry::BackupPlan(name("nightly"), plan), 1);
     for (old, new) in [(1, 8), (8, 9)] {
         let spec = VmSpec::new(VmSpecFields::new(format!("heir{new}").parse().unwrap(), 1, 64)).unwrap();
-        let record = VmRecord::from_parts(plasmavmc_types::VmRecordParts {
+        let record = VmRecord::from_fields(plasmavmc_types::VmRecordFields {
             created_at_ms: new.into(),
-            ..plasmavmc_types::VmRecordParts::new(vm_id(new), number_for(&view, None).unwrap(), spec)
+            ..plasmavmc_types::VmRecordFields::new(vm_id(new), choose_number(&view, None).unwrap(), spec)
         });
         let old = Predecessor::of(&view, vm_id(old));
         let write = create(&view, record.unwrap(), (host_id(1), operation_id(new)), Some(&old)).unwrap();
-        assert!(write.unguarded().is_empty() && write.apply_to(&mut view, 900 + u64::from(new)));
+        assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900 + u64::from(new)));
     }
     let other = view.vms[&vm_id(2)].record.as_ref().unwrap().value.spec();
     assert_eq!(other.affinity.apart_from, [vm_id(9)]);

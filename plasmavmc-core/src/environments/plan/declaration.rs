@@ -1,8 +1,8 @@
 //! What an environment declares. `index` is the position of an object in its list of the request.
 
-use plasmavmc_types::{Image, ImageName, Invalid, Network, NetworkAddress, ShortName, VmId, VmName, VmSpec};
+use plasmavmc_types::{Image, ImageName, Network, NetworkAddress, ShortName, ValidationError, VmId, VmName, VmSpec};
 
-use super::Update;
+use super::PlannedUpdate;
 use crate::admission::{AdmissionError, NewVm};
 use crate::view::ClusterView;
 
@@ -32,15 +32,15 @@ impl DeclaredImage {
     /// Why the image has to be pulled, as the end of a sentence; `None`: it is as declared. What is not declared does not
     /// count, and an image from a file or a disk has no publisher to ask.
     pub fn pull_reason(&self, view: &ClusterView) -> Option<&'static str> {
-        let Some(known) = view.images.get(&self.name).map(|known| &known.value) else {
+        let Some(existing) = view.images.get(&self.name).map(|existing| &existing.value) else {
             return Some("");
         };
-        let user = known.user.as_ref().map_or("", |user| user.as_str());
-        if !self.url.is_empty() && self.url != known.source {
+        let user = existing.user.as_ref().map_or("", |user| user.as_str());
+        if !self.url.is_empty() && self.url != existing.source {
             Some(", because its URL has changed")
-        } else if !known.source.contains("://") {
+        } else if !existing.source.contains("://") {
             None
-        } else if !self.sha256.is_empty() && !self.sha256.eq_ignore_ascii_case(&known.published) {
+        } else if !self.sha256.is_empty() && !self.sha256.eq_ignore_ascii_case(&existing.published) {
             Some(", because its checksum has changed")
         } else if !self.user.is_empty() && self.user != user {
             Some(", because its user has changed")
@@ -59,7 +59,7 @@ pub struct DeclaredNetwork {
 pub struct DeclaredVm {
     pub index: usize,
     pub name: VmName,
-    pub references: Vec<Reference>,
+    pub references: Vec<DeclaredReference>,
     pub images: Vec<String>,
     pub networks: Vec<String>,
     pub addresses: Vec<NetworkAddress>,
@@ -70,14 +70,14 @@ pub struct DeclaredVm {
 }
 
 /// A reference to another VM: by name if that VM is declared, because a rebuild changes its id.
-pub struct Reference {
+pub struct DeclaredReference {
     pub field: String,
     pub vm: String,
-    pub relation: Relation,
+    pub relation: VmRelation,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Relation {
+pub enum VmRelation {
     Affinity,
     StartsAfterRunning,
     StartsAfterReady,
@@ -94,10 +94,15 @@ pub struct DeclaredScript {
 }
 
 /// Converts declared objects on demand. They can name objects that exist only in the draft of the plan.
-pub trait Requests {
+pub trait RequestConverter {
     fn new_vm_id(&self) -> VmId;
-    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, Invalid>;
+    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, ValidationError>;
     /// A VM that `replaces` another keeps what the cluster has chosen for that one.
-    fn new_vm(&self, draft: &ClusterView, index: usize, replaces: Option<&Update>) -> Result<NewVm, Invalid>;
+    fn new_vm(
+        &self,
+        draft: &ClusterView,
+        index: usize,
+        replaces: Option<&PlannedUpdate>,
+    ) -> Result<NewVm, ValidationError>;
     fn updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError>;
 }

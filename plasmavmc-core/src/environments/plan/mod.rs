@@ -9,26 +9,27 @@
 //! Must never: plan to delete or replace a disk unless the caller has said so.
 
 mod declaration;
-mod gone;
+mod prune;
 mod vms;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use declaration::{
-    Declaration, DeclaredImage, DeclaredNetwork, DeclaredScript, DeclaredVm, Reference, Relation, Requests,
+    Declaration, DeclaredImage, DeclaredNetwork, DeclaredReference, DeclaredScript, DeclaredVm, RequestConverter,
+    VmRelation,
 };
 use plasmavmc_types::{
-    Checks, Environment, EnvironmentObject, ImageName, Network, NetworkKind, Role, ShortName, VmId, VmRecord, VmSpec,
+    Environment, EnvironmentObject, ImageName, Network, NetworkKind, Role, ShortName, Validator, VmId, VmRecord, VmSpec,
 };
 
-use super::{Due, due};
-use crate::admission::subnets::{refuse_conflict, refuse_unknown_hosts};
-use crate::admission::{AdmissionError, Admitter};
+use super::{ScriptRunReason, script_run_reason};
+use crate::admission::subnets::{check_conflicts, check_hosts_exist};
+use crate::admission::{AdmissionControl, AdmissionError};
 use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::Rejection;
 
-pub struct Plan {
-    pub changes: Vec<Change>,
+pub struct ApplyPlan {
+    pub changes: Vec<ApplyChange>,
     pub unchanged: u32,
     /// What it will have created.
     pub creates: BTreeSet<EnvironmentObject>,
@@ -37,27 +38,27 @@ pub struct Plan {
     pub draft: ClusterView,
 }
 
-pub struct Change {
-    pub step: Step,
-    pub after: Vec<After>,
+pub struct ApplyChange {
+    pub step: ApplyAction,
+    pub prerequisites: Vec<Prerequisite>,
     pub reason: String,
     /// The option without which nothing is applied; empty if there is none.
-    pub needs: &'static str,
+    pub required_option: &'static str,
 }
 
-impl From<Step> for Change {
-    fn from(step: Step) -> Self {
+impl From<ApplyAction> for ApplyChange {
+    fn from(step: ApplyAction) -> Self {
         Self {
             step,
-            after: Vec::new(),
+            prerequisites: Vec::new(),
             reason: String::new(),
-            needs: "",
+            required_option: "",
         }
     }
 }
 
 /// `index` is the position of the object in the request.
-pub enum Step {
+pub enum ApplyAction {
     PullImage {
         index: usize,
         exists: bool,
@@ -68,72 +69,72 @@ pub enum Step {
         index: usize,
         id: VmId,
         spec: Box<VmSpec>,
-        replaces: Option<Box<Update>>,
+        replaces: Option<Box<PlannedUpdate>>,
     },
     UpdateVm {
         index: usize,
-        update: Box<Update>,
-        power: Power,
-        at_next_start: Vec<String>,
+        update: Box<PlannedUpdate>,
+        power: PowerChange,
+        pending_fields: Vec<String>,
     },
-    RunScript(Script),
-    DeleteVm(GoneVm, Box<VmSpec>),
+    RunScript(PlannedScript),
+    DeleteVm(VmDeletion, Box<VmSpec>),
     DeleteNetwork(ShortName),
     DeleteImage(ImageName),
 }
 
 /// The next spec of an existing VM.
-pub struct Update {
+pub struct PlannedUpdate {
     pub before: Stored<VmRecord>,
     pub spec: VmSpec,
     /// Why this takes new disks, if it does.
-    refusal: Option<AdmissionError>,
+    rebuild_reason: Option<AdmissionError>,
 }
 
 /// What happens to the power of a VM that changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Power {
-    Stays,
+pub enum PowerChange {
+    Unchanged,
     /// Its last start has failed.
-    Starts,
-    Restarts,
+    Start,
+    Restart,
     /// It is stopped before the change, and started after it.
-    OffMeanwhile,
+    StopUpdateStart,
 }
 
-pub struct GoneVm {
+pub struct VmDeletion {
     pub id: VmId,
     pub generation: u64,
     pub keeps_disks: bool,
     /// The guest is asked to power off first, because its disks stay.
-    pub stops: bool,
+    pub shuts_down_first: bool,
 }
 
-pub struct Script {
+pub struct PlannedScript {
     pub vm: VmId,
-    pub due: Due,
+    pub run_reason: ScriptRunReason,
     pub declared: DeclaredScript,
 }
 
 /// What has to be reached before another change begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Until {
+pub enum ChangeStage {
     /// The object exists. A new VM may still be starting.
-    Made,
+    Created,
     Done,
 }
 
 /// A change that has to come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct After {
+pub struct Prerequisite {
     pub change: usize,
-    pub until: Until,
+    pub until: ChangeStage,
 }
 
-impl After {
+impl Prerequisite {
     /// Waits until the change at this position has succeeded.
     pub fn done(change: usize) -> Self {
-        let until = Until::Done;
+        let until = ChangeStage::Done;
         Self { change, until }
     }
 }
@@ -141,64 +142,64 @@ impl After {
 /// Plans an environment. `checks` has the mistakes that were found while it was parsed.
 pub fn plan(
     view: &ClusterView,
-    admitter: Admitter<'_>,
+    admission: AdmissionControl<'_>,
     declared: &Declaration,
-    requests: &dyn Requests,
-    checks: Checks,
-) -> Result<Plan, AdmissionError> {
-    let mut draft = admitter.scope.told(view).into_owned();
+    requests: &dyn RequestConverter,
+    checks: Validator,
+) -> Result<ApplyPlan, AdmissionError> {
+    let mut draft = admission.scope.redacted_view(view).into_owned();
     draft.users.clone_from(&view.users);
-    let mut planning = Planning {
-        admitter,
+    let mut planner = EnvironmentPlanner {
+        admission,
         declared,
         requests,
         view,
         draft,
-        known: view.environments.get(&declared.name).map(|known| &known.value),
+        previous: view.environments.get(&declared.name).map(|existing| &existing.value),
         checks,
         changes: Vec::new(),
         unchanged: 0,
-        makers: BTreeMap::new(),
+        change_indexes: BTreeMap::new(),
         freed_ports: BTreeMap::new(),
         last_restart: None,
         creates: BTreeSet::new(),
         notes: Vec::new(),
     };
-    declared.images.iter().for_each(|image| planning.image(image));
+    declared.images.iter().for_each(|image| planner.plan_image(image));
     let mut networks: Vec<usize> = (0..declared.networks.len()).collect();
     // The cluster must not choose a subnet for one that another one declares.
     networks.sort_by_key(|index| !declared.networks[*index].has_subnet);
     for index in networks {
-        if let Err(error) = planning.network(index) {
-            error.collect(&mut planning.checks, &format!("networks[{index}]"))?;
+        if let Err(error) = planner.plan_network(index) {
+            error.collect(&mut planner.checks, &format!("networks[{index}]"))?;
         }
     }
-    planning.vms(&declared.vms)?;
-    planning.given_up(declared)?;
-    Ok(planning.checks.finish(Plan {
-        changes: planning.changes,
-        unchanged: planning.unchanged,
-        creates: planning.creates,
-        notes: planning.notes,
-        draft: planning.draft,
+    planner.plan_vms(&declared.vms)?;
+    planner.plan_prune(declared)?;
+    Ok(planner.checks.finish(ApplyPlan {
+        changes: planner.changes,
+        unchanged: planner.unchanged,
+        creates: planner.creates,
+        notes: planner.notes,
+        draft: planner.draft,
     })?)
 }
 
-struct Planning<'a> {
-    admitter: Admitter<'a>,
+struct EnvironmentPlanner<'a> {
+    admission: AdmissionControl<'a>,
     declared: &'a Declaration,
-    requests: &'a dyn Requests,
+    requests: &'a dyn RequestConverter,
     /// What is stored.
     view: &'a ClusterView,
     /// The same as the caller may know it, with everything that is planned so far.
     draft: ClusterView,
     /// What the environment has created before.
-    known: Option<&'a Environment>,
-    checks: Checks,
-    changes: Vec<Change>,
+    previous: Option<&'a Environment>,
+    checks: Validator,
+    changes: Vec<ApplyChange>,
     unchanged: u32,
     /// The positions of the changes that objects need, by kind and name. `scripts`: the last one in a VM.
-    makers: BTreeMap<(&'static str, String), usize>,
+    change_indexes: BTreeMap<(&'static str, String), usize>,
     /// Exposed ports that declared VMs give up, with the names of these VMs.
     freed_ports: BTreeMap<u32, String>,
     /// The position of the last change that restarts a VM.
@@ -207,27 +208,27 @@ struct Planning<'a> {
     notes: Vec<String>,
 }
 
-impl Planning<'_> {
+impl EnvironmentPlanner<'_> {
     /// Adds the change of an object, and returns its position.
-    fn push(&mut self, kind: &'static str, name: impl ToString, change: impl Into<Change>) -> usize {
+    fn push(&mut self, kind: &'static str, name: impl ToString, change: impl Into<ApplyChange>) -> usize {
         let position = self.changes.len();
         self.changes.push(change.into());
-        self.makers.insert((kind, name.to_string()), position);
+        self.change_indexes.insert((kind, name.to_string()), position);
         position
     }
 
-    fn change_of(&self, kind: &'static str, name: impl ToString) -> Option<usize> {
-        self.makers.get(&(kind, name.to_string())).copied()
+    fn change_index(&self, kind: &'static str, name: impl ToString) -> Option<usize> {
+        self.change_indexes.get(&(kind, name.to_string())).copied()
     }
 
     fn require_admin(&self, action: String) -> Result<(), Rejection> {
-        if self.admitter.role < Role::Admin {
+        if self.admission.role < Role::Admin {
             return Err(Rejection::needs_admin(action));
         }
         Ok(())
     }
 
-    fn image(&mut self, image: &DeclaredImage) {
+    fn plan_image(&mut self, image: &DeclaredImage) {
         let Some((why, placeholder)) = image.pull_reason(&self.draft).zip(image.placeholder.clone()) else {
             self.unchanged += 1;
             return;
@@ -240,32 +241,32 @@ impl Planning<'_> {
             &image.url
         };
         let reason = format!("from {source}{why}");
-        let step = Step::PullImage {
+        let step = ApplyAction::PullImage {
             index: image.index,
             exists,
         };
-        self.push("image", &image.name, Change { reason, ..step.into() });
+        self.push("image", &image.name, ApplyChange { reason, ..step.into() });
         if !exists {
             self.creates.insert(EnvironmentObject::Image(image.name.clone()));
         }
     }
 
-    fn network(&mut self, index: usize) -> Result<(), AdmissionError> {
+    fn plan_network(&mut self, index: usize) -> Result<(), AdmissionError> {
         let network = self.requests.network(&self.draft, index)?;
         let name = network.name.clone();
-        let Some(known) = self.draft.networks.get(&name).cloned() else {
+        let Some(existing) = self.draft.networks.get(&name).cloned() else {
             self.require_admin(format!("create network {name}"))?;
-            refuse_conflict(&self.draft, &network)?;
+            check_conflicts(&self.draft, &network)?;
             self.draft.put(network.clone().into(), 0);
-            self.push("network", &name, Step::CreateNetwork(network));
+            self.push("network", &name, ApplyAction::CreateNetwork(network));
             self.creates.insert(EnvironmentObject::Network(name));
             return Ok(());
         };
-        if known.value == network {
+        if existing.value == network {
             self.unchanged += 1;
             return Ok(());
         }
-        let differs_in_bridges = match (&known.value.kind, &network.kind) {
+        let differs_in_bridges = match (&existing.value.kind, &network.kind) {
             (NetworkKind::Lan(old), NetworkKind::Lan(new)) => old.direct == new.direct && old.vlan == new.vlan,
             _ => false,
         };
@@ -279,55 +280,59 @@ impl Planning<'_> {
                 ),
             });
         }
-        refuse_unknown_hosts(&self.draft, &network, Some(&known.value))?;
+        check_hosts_exist(&self.draft, &network, Some(&existing.value))?;
         self.require_admin(format!("change network {name}"))?;
-        self.push("network", name, Step::UpdateNetwork(known, network));
+        self.push("network", name, ApplyAction::UpdateNetwork(existing, network));
         Ok(())
     }
 
     /// Each script runs once in a VM, and again if it changes.
-    fn scripts(&mut self, id: VmId, vm: &DeclaredVm) {
-        let own = self.change_of("vm", &vm.name).map(After::done);
-        let mut after: Vec<After> = own.into_iter().chain(self.set_up_first(vm)).collect();
+    fn plan_scripts(&mut self, id: VmId, vm: &DeclaredVm) {
+        let own = self.change_index("vm", &vm.name).map(Prerequisite::done);
+        let mut prerequisites: Vec<Prerequisite> = own.into_iter().chain(self.script_prerequisites(vm)).collect();
         for script in &vm.scripts {
-            let Some(due) = self.due(id, &script.name, &script.sha256) else {
+            let Some(run_reason) = self.run_reason(id, &script.name, &script.sha256) else {
                 continue;
             };
-            let reason = match due {
-                Due::First => String::new(),
-                Due::Changed => "changed since its last successful run".to_owned(),
+            let reason = match run_reason {
+                ScriptRunReason::FirstRun => String::new(),
+                ScriptRunReason::Changed => "changed since its last successful run".to_owned(),
             };
-            let step = Step::RunScript(Script {
+            let step = ApplyAction::RunScript(PlannedScript {
                 vm: id,
-                due,
+                run_reason,
                 declared: script.clone(),
             });
-            let change = Change {
-                after,
+            let change = ApplyChange {
+                prerequisites,
                 reason,
                 ..step.into()
             };
-            after = vec![After::done(self.push("scripts", &vm.name, change))];
+            prerequisites = vec![Prerequisite::done(self.push("scripts", &vm.name, change))];
         }
     }
 
     /// The last scripts of the VMs that have to be ready before this one.
-    fn set_up_first(&self, vm: &DeclaredVm) -> impl Iterator<Item = After> {
+    fn script_prerequisites(&self, vm: &DeclaredVm) -> impl Iterator<Item = Prerequisite> {
         let needed = vm
             .references
             .iter()
-            .filter(|it| it.relation == Relation::StartsAfterReady);
+            .filter(|it| it.relation == VmRelation::StartsAfterReady);
         needed
-            .filter_map(|it| self.change_of("scripts", &it.vm))
-            .map(After::done)
+            .filter_map(|it| self.change_index("scripts", &it.vm))
+            .map(Prerequisite::done)
     }
 
     /// Why a script has to run. One that is new to this environment may have succeeded in another, for example before
     /// the files got a new name.
-    fn due(&self, vm: VmId, name: &ShortName, sha256: &str) -> Option<Due> {
+    fn run_reason(&self, vm: VmId, name: &ShortName, sha256: &str) -> Option<ScriptRunReason> {
         let mut all = self.view.environments.values();
-        match due(self.known, vm, name, sha256) {
-            Some(Due::First) if all.any(|other| due(Some(&other.value), vm, name, sha256).is_none()) => None,
+        match script_run_reason(self.previous, vm, name, sha256) {
+            Some(ScriptRunReason::FirstRun)
+                if all.any(|other| script_run_reason(Some(&other.value), vm, name, sha256).is_none()) =>
+            {
+                None
+            }
             due => due,
         }
     }

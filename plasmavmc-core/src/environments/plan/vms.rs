@@ -3,22 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
-use plasmavmc_types::{EnvironmentObject, Nic, PowerWanted, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields};
+use plasmavmc_types::{DesiredPower, EnvironmentObject, Nic, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields};
 
-use super::{After, Change, DeclaredVm, Planning, Power, Relation, Step, Until, Update};
+use super::{
+    ApplyAction, ApplyChange, ChangeStage, DeclaredVm, EnvironmentPlanner, PlannedUpdate, PowerChange, Prerequisite,
+    VmRelation,
+};
 use crate::access::scope::Scope;
-use crate::admission::{AdmissionError, refuse_other_content, refuse_stale};
-use crate::environments::{failed_start, in_order};
-use crate::networks::addresses::moved_cards;
+use crate::admission::{AdmissionError, check_existing_disks, check_generation};
+use crate::environments::{start_failure, topological_order};
+use crate::networks::addresses::readdressed_nics;
 use crate::networks::exposed;
 use crate::transaction::Transaction;
 use crate::view::Stored;
-use crate::vms::conditions::NEXT_START;
-use crate::vms::devices::Difference;
-use crate::vms::lifecycle::{Rejection, refuse_protected};
+use crate::vms::conditions::RESTART_REQUIRED;
+use crate::vms::devices::SpecDiff;
+use crate::vms::lifecycle::{Rejection, check_deletion_protection};
 
 /// A declared VM.
-pub(super) struct Vm<'a> {
+pub(super) struct DraftVm<'a> {
     /// Where it stands in the request.
     pub field: String,
     pub name: VmName,
@@ -27,63 +30,63 @@ pub(super) struct Vm<'a> {
     declared: &'a DeclaredVm,
     is_new: bool,
     /// What changes, if it exists.
-    update: Option<Update>,
+    update: Option<PlannedUpdate>,
 }
 
 /// What happens to the power of a VM, and why.
-struct Turn {
-    power: Power,
+struct PowerPlan {
+    power: PowerChange,
     reason: String,
-    needs: &'static str,
-    at_next_start: Vec<String>,
+    required_option: &'static str,
+    pending_fields: Vec<String>,
 }
 
-impl Planning<'_> {
-    pub(super) fn vms(&mut self, declared: &[DeclaredVm]) -> Result<(), AdmissionError> {
-        let mut vms = self.read_vms(declared)?;
+impl EnvironmentPlanner<'_> {
+    pub(super) fn plan_vms(&mut self, declared: &[DeclaredVm]) -> Result<(), AdmissionError> {
+        let mut vms = self.resolve_vms(declared)?;
         for vm in &mut vms {
             self.find_update(vm)?;
         }
-        let is_remade = |vm: &Vm<'_>| vm.update.as_ref().is_some_and(|update| update.refusal.is_some());
-        let remade: Vec<usize> = (0..vms.len()).filter(|at| is_remade(&vms[*at])).collect();
-        for at in &remade {
+        let is_rebuilt = |vm: &DraftVm<'_>| vm.update.as_ref().is_some_and(|update| update.rebuild_reason.is_some());
+        let rebuilt: Vec<usize> = (0..vms.len()).filter(|at| is_rebuilt(&vms[*at])).collect();
+        for at in &rebuilt {
             let vm = &mut vms[*at];
             (vm.id, vm.is_new) = (self.replace(&vm.name, vm.id)?, true);
         }
-        if !remade.is_empty() {
+        if !rebuilt.is_empty() {
             // Others may refer to the new ones.
             for vm in vms.iter_mut().filter(|vm| !vm.is_new && vm.update.is_some()) {
                 self.find_update(vm)?;
             }
         }
-        for at in self.order(&vms)? {
+        for at in self.creation_order(&vms)? {
             let vm = &mut vms[at];
-            if let Err(error) = self.vm(vm) {
+            if let Err(error) = self.plan_vm(vm) {
                 error.collect(&mut self.checks, &vm.field)?;
             }
-            self.scripts(vm.id, vm.declared);
+            self.plan_scripts(vm.id, vm.declared);
         }
         Ok(())
     }
 
-    fn read_vms<'a>(&mut self, declared: &'a [DeclaredVm]) -> Result<Vec<Vm<'a>>, AdmissionError> {
+    fn resolve_vms<'a>(&mut self, declared: &'a [DeclaredVm]) -> Result<Vec<DraftVm<'a>>, AdmissionError> {
         let mut vms = Vec::with_capacity(declared.len());
         for declared in declared {
             let field = format!("vms[{}]", declared.index);
             let name = declared.name.clone();
-            let known = self.draft.names.get(&name).map(|known| known.value);
-            if known.is_none() && self.view.names.contains_key(&name) {
+            let existing = self.draft.names.get(&name).map(|existing| existing.value);
+            if existing.is_none() && self.view.names.contains_key(&name) {
                 return Err(Rejection::name_hidden(name.to_string()).into());
             }
-            vms.push(Vm {
+            vms.push(DraftVm {
                 field,
-                id: match known {
-                    Some(known) => known,
-                    None => self.introduce(&name)?,
+                id: match existing {
+                    Some(existing) => existing,
+                    None => self.add_placeholder(&name)?,
                 },
                 name,
                 declared,
-                is_new: known.is_none(),
+                is_new: existing.is_none(),
                 update: None,
             });
         }
@@ -97,13 +100,13 @@ impl Planning<'_> {
                     .or_insert(Stored::new(vm.id, 0));
             }
             self.free_ports(vm);
-            self.refuse_ports_of_pruned(vm, &vms);
+            self.check_pruned_vm_ports(vm, &vms);
         }
         Ok(vms)
     }
 
     /// Adds a new VM to the draft, of which only the name is known. Returns its id.
-    fn introduce(&mut self, name: &VmName) -> Result<VmId, AdmissionError> {
+    fn add_placeholder(&mut self, name: &VmName) -> Result<VmId, AdmissionError> {
         let id = self.requests.new_vm_id();
         let spec = VmSpec::new(VmSpecFields::new(name.clone(), 1, 64))?;
         let record = VmRecord::create(id, VmNumber::new(VmNumber::MIN)?, spec)?;
@@ -118,7 +121,7 @@ impl Planning<'_> {
         if let Some(tombstone) = record.map(|record| record.value.delete()) {
             self.draft.put(tombstone?.into(), 0);
         }
-        let new = self.introduce(name)?;
+        let new = self.add_placeholder(name)?;
         let addresses = self.draft.addresses.values_mut();
         let addresses = addresses.filter(|owner| owner.value == old);
         addresses.for_each(|owner| owner.value = new);
@@ -128,7 +131,7 @@ impl Planning<'_> {
     }
 
     /// Lets other VMs have the exposed ports that a VM no longer declares.
-    fn free_ports(&mut self, vm: &Vm<'_>) {
+    fn free_ports(&mut self, vm: &DraftVm<'_>) {
         self.draft.exposed_ports.retain(|port, owner| {
             let port = u32::from(port.get());
             let stays = owner.value != vm.id || vm.declared.exposed_ports.contains(&port);
@@ -140,7 +143,7 @@ impl Planning<'_> {
     }
 
     /// Refuses the ports of VMs that are no longer declared, with better advice than to choose another one.
-    fn refuse_ports_of_pruned(&mut self, vm: &Vm<'_>, declared: &[Vm<'_>]) {
+    fn check_pruned_vm_ports(&mut self, vm: &DraftVm<'_>, declared: &[DraftVm<'_>]) {
         for (at, exposed) in vm.declared.exposed_ports.iter().enumerate() {
             let port = u16::try_from(*exposed).ok().and_then(NonZeroU16::new);
             let Some((port, owner)) = port.and_then(|port| Some((port, self.draft.exposed_ports.get(&port)?.value)))
@@ -154,7 +157,7 @@ impl Planning<'_> {
                      step. Remove the port from that VM first"
                 );
                 self.checks
-                    .refuse(format!("{}.exposed_ports[{at}].port", vm.field), problem);
+                    .reject(format!("{}.exposed_ports[{at}].port", vm.field), problem);
                 // It is reported once.
                 self.draft.exposed_ports.remove(&port);
             }
@@ -162,34 +165,34 @@ impl Planning<'_> {
     }
 
     fn has_created(&self, vm: VmId) -> bool {
-        let mut objects = self.known.into_iter().flat_map(|known| &known.objects);
+        let mut objects = self.previous.into_iter().flat_map(|existing| &existing.objects);
         objects.any(|object| matches!(object, EnvironmentObject::Vm { id, .. } if *id == vm))
     }
 
     /// The names of the VMs that have to give up a port before this one can have it.
-    fn givers(&self, vm: &DeclaredVm) -> impl Iterator<Item = &String> {
+    fn previous_port_owners(&self, vm: &DeclaredVm) -> impl Iterator<Item = &String> {
         vm.exposed_ports.iter().filter_map(|port| self.freed_ports.get(port))
     }
 
-    fn admit_update(&self, index: usize, before: &Stored<VmRecord>) -> Result<Update, AdmissionError> {
+    fn admit_update(&self, index: usize, before: &Stored<VmRecord>) -> Result<PlannedUpdate, AdmissionError> {
         let (draft, record) = (&self.draft, &before.value);
-        refuse_stale(record, 0)?;
+        check_generation(record, 0)?;
         let spec = self.requests.updated_vm(draft, index, record.spec())?;
-        let spec = self.admitter.complete_update(draft, record, &spec)?;
-        self.admitter.authorize(&spec, Some(record.spec()))?;
+        let spec = self.admission.complete_update(draft, record, &spec)?;
+        self.admission.authorize(&spec, Some(record.spec()))?;
         drop(
-            self.admitter
+            self.admission
                 .scope
-                .charged(draft, record.id(), &spec, Transaction::new())?,
+                .charge_vm(draft, record.id(), &spec, Transaction::new())?,
         );
-        Ok(Update {
-            refusal: refuse_other_content(draft, record.id(), &spec).err(),
+        Ok(PlannedUpdate {
+            rebuild_reason: check_existing_disks(draft, record.id(), &spec).err(),
             before: before.clone(),
             spec,
         })
     }
 
-    fn find_update(&mut self, vm: &mut Vm<'_>) -> Result<(), AdmissionError> {
+    fn find_update(&mut self, vm: &mut DraftVm<'_>) -> Result<(), AdmissionError> {
         let record = self.draft.vms.get(&vm.id).and_then(|vm| vm.record.as_ref());
         let Some(record) = record.filter(|_| !vm.is_new) else {
             return Ok(());
@@ -202,25 +205,25 @@ impl Planning<'_> {
     }
 
     /// The positions of the VMs in an order in which they can be created.
-    fn order(&self, vms: &[Vm<'_>]) -> Result<Vec<usize>, AdmissionError> {
-        let places = vms
+    fn creation_order(&self, vms: &[DraftVm<'_>]) -> Result<Vec<usize>, AdmissionError> {
+        let indexes = vms
             .iter()
             .enumerate()
             .map(|(at, vm)| (vm.name.to_string(), (at, vm.is_new)));
-        let places: BTreeMap<String, (usize, bool)> = places.collect();
+        let indexes: BTreeMap<String, (usize, bool)> = indexes.collect();
         let needs = vms.iter().enumerate().map(|(own, vm)| {
             let all = vm.declared.references.iter().filter_map(|reference| {
-                let (at, is_new) = places.get(&reference.vm)?;
+                let (at, is_new) = indexes.get(&reference.vm)?;
                 // An affinity rule can name an existing VM at any time.
-                (*is_new || reference.relation != Relation::Affinity).then_some(*at)
+                (*is_new || reference.relation != VmRelation::Affinity).then_some(*at)
             });
             // That a VM refers to itself is told by its own field.
             all.filter(|at| *at != own).collect::<BTreeSet<usize>>()
         });
         let mut needs: Vec<BTreeSet<usize>> = needs.collect();
         let ordered = |needs: &[BTreeSet<usize>], what: &str, remedy: &str| {
-            in_order(needs).map_err(|circle| {
-                let names: Vec<&str> = circle.iter().map(|at| vms[*at].name.as_str()).collect();
+            topological_order(needs).map_err(|cycle| {
+                let names: Vec<&str> = cycle.iter().map(|at| vms[*at].name.as_str()).collect();
                 AdmissionError::Field {
                     field: "vms".to_owned(),
                     problem: format!("{what} in a cycle: {}. {remedy}", names.join(" -> ")),
@@ -231,42 +234,51 @@ impl Planning<'_> {
              one of the two VMs";
         ordered(&needs, "refer to each other", remedy)?;
         for (needs, vm) in needs.iter_mut().zip(vms) {
-            needs.extend(self.givers(vm.declared).filter_map(|name| Some(places.get(name)?.0)));
+            needs.extend(
+                self.previous_port_owners(vm.declared)
+                    .filter_map(|name| Some(indexes.get(name)?.0)),
+            );
         }
         let remedy = "First apply the files without the reassigned port, then add it and apply again";
         ordered(&needs, "wait for each other's exposed ports", remedy)
     }
 
-    fn vm(&mut self, vm: &mut Vm<'_>) -> Result<(), AdmissionError> {
-        let images = vm.declared.images.iter().map(|name| self.change_of("image", name));
-        let networks = vm.declared.networks.iter().map(|name| self.change_of("network", name));
-        let mut after: Vec<After> = images.chain(networks).flatten().map(After::done).collect();
+    fn plan_vm(&mut self, vm: &mut DraftVm<'_>) -> Result<(), AdmissionError> {
+        let images = vm.declared.images.iter().map(|name| self.change_index("image", name));
+        let networks = vm
+            .declared
+            .networks
+            .iter()
+            .map(|name| self.change_index("network", name));
+        let mut after: Vec<Prerequisite> = images.chain(networks).flatten().map(Prerequisite::done).collect();
         // The time for a start is limited, so it must not begin long before the start of a VM that has to come first.
-        let starts = vm.is_new || failed_start(&self.draft, vm.id).is_some();
+        let starts = vm.is_new || start_failure(&self.draft, vm.id).is_some();
         for reference in &vm.declared.references {
-            let until = if starts && reference.relation != Relation::Affinity {
-                Until::Done
+            let until = if starts && reference.relation != VmRelation::Affinity {
+                ChangeStage::Done
             } else {
-                Until::Made
+                ChangeStage::Created
             };
             // The others exist, and run if they should.
             let change = self
-                .change_of("vm", &reference.vm)
+                .change_index("vm", &reference.vm)
                 .filter(|at| match self.changes[*at].step {
-                    Step::UpdateVm { power, .. } => matches!(power, Power::Starts | Power::OffMeanwhile),
+                    ApplyAction::UpdateVm { power, .. } => {
+                        matches!(power, PowerChange::Start | PowerChange::StopUpdateStart)
+                    }
                     _ => true,
                 });
-            after.extend(change.map(|change| After { change, until }));
+            after.extend(change.map(|change| Prerequisite { change, until }));
         }
         if starts {
             // The same for the scripts that set it up.
-            after.extend(self.set_up_first(vm.declared));
+            after.extend(self.script_prerequisites(vm.declared));
         }
-        let givers = self.givers(vm.declared);
-        let givers = givers.filter_map(|name| self.makers.get(&("vm", name.clone())));
-        after.extend(givers.map(|change| After::done(*change)));
+        let port_owners = self.previous_port_owners(vm.declared);
+        let port_owners = port_owners.filter_map(|name| self.change_indexes.get(&("vm", name.clone())));
+        after.extend(port_owners.map(|change| Prerequisite::done(*change)));
         match vm.update.take() {
-            Some(update) if update.refusal.is_some() => self.create_vm(vm, Some(update), after),
+            Some(update) if update.rebuild_reason.is_some() => self.create_vm(vm, Some(update), after),
             Some(update) => self.update_vm(vm, update, after),
             None if vm.is_new => self.create_vm(vm, None, after),
             // Its mistakes are noted already.
@@ -275,11 +287,19 @@ impl Planning<'_> {
     }
 
     /// Plans a new VM, which may replace one that needs new disks.
-    fn create_vm(&mut self, vm: &Vm<'_>, replaces: Option<Update>, after: Vec<After>) -> Result<(), AdmissionError> {
+    fn create_vm(
+        &mut self,
+        vm: &DraftVm<'_>,
+        replaces: Option<PlannedUpdate>,
+        prerequisites: Vec<Prerequisite>,
+    ) -> Result<(), AdmissionError> {
         let (id, index) = (vm.id, vm.declared.index);
-        let refusal = replaces.as_ref().and_then(|old| old.refusal.as_ref());
+        let refusal = replaces.as_ref().and_then(|old| old.rebuild_reason.as_ref());
         let reason = refusal.map(ToString::to_string).unwrap_or_default();
-        if let Some(Err(protected)) = replaces.as_ref().map(|old| refuse_protected(old.before.value.spec())) {
+        if let Some(Err(protected)) = replaces
+            .as_ref()
+            .map(|old| check_deletion_protection(old.before.value.spec()))
+        {
             return Err(AdmissionError::Field {
                 field: "name".to_owned(),
                 problem: format!(
@@ -291,14 +311,14 @@ impl Planning<'_> {
 
         // More is accepted of a VM that exists. Once it is deleted, it is too late for a refusal.
         let new = self.requests.new_vm(&self.draft, index, replaces.as_ref())?;
-        let (spec, number, _) = self.admitter.create(&self.draft, &self.draft, id, new)?;
-        self.add(id, spec.clone(), number)?;
-        let needs = if replaces.is_some() && !vm.declared.may_rebuild {
+        let (spec, number, _) = self.admission.create(&self.draft, &self.draft, id, new)?;
+        self.add_to_draft(id, spec.clone(), number)?;
+        let required_option = if replaces.is_some() && !vm.declared.may_rebuild {
             "rebuild"
         } else {
             ""
         };
-        let step = Step::CreateVm {
+        let step = ApplyAction::CreateVm {
             index,
             id,
             spec: Box::new(spec),
@@ -307,11 +327,11 @@ impl Planning<'_> {
         self.push(
             "vm",
             &vm.name,
-            Change {
+            ApplyChange {
                 step,
-                after,
+                prerequisites,
                 reason,
-                needs,
+                required_option,
             },
         );
         let name = vm.name.clone();
@@ -320,8 +340,8 @@ impl Planning<'_> {
     }
 
     /// Adds a planned VM to the draft, with what only one VM can have.
-    fn add(&mut self, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<(), AdmissionError> {
-        for address in spec.nics.iter().filter_map(Nic::reserved) {
+    fn add_to_draft(&mut self, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<(), AdmissionError> {
+        for address in spec.nics.iter().filter_map(Nic::reserved_address) {
             self.draft.addresses.insert(address, Stored::new(id, 0));
         }
         for exposed in &spec.exposed_ports {
@@ -336,97 +356,106 @@ impl Planning<'_> {
     }
 
     /// What has to happen to the power of a VM that exists.
-    fn turn(&mut self, vm: &Vm<'_>, update: &Update) -> Turn {
+    fn plan_power(&mut self, vm: &DraftVm<'_>, update: &PlannedUpdate) -> PowerPlan {
         let (record, old) = (&update.before.value, update.before.value.spec());
         let status = self.draft.vms.get(&vm.id).and_then(|vm| vm.current_status());
         let status = status
             .map(|status| &status.value)
             .filter(|status| status.process.is_some());
-        let mut at_next_start = match status.is_some() {
-            true => Difference::between(old, &update.spec).later,
+        let mut pending_fields = match status.is_some() {
+            true => SpecDiff::between(old, &update.spec).needs_restart,
             false => Vec::new(),
         };
-        let moved = moved_cards(old, &update.spec).filter(|_| record.power() == PowerWanted::On);
+        let moved = readdressed_nics(old, &update.spec).filter(|_| record.power() == DesiredPower::On);
         let moved: Vec<String> = moved.map(|(card, _)| format!("nics.{card}")).collect();
         if !moved.is_empty() {
             let cards = moved.join(", ");
             let is_allowed = self.declared.restart || status.is_none();
-            at_next_start.extend(moved);
-            return Turn {
-                power: Power::OffMeanwhile,
+            pending_fields.extend(moved);
+            return PowerPlan {
+                power: PowerChange::StopUpdateStart,
                 reason: format!(
                     "{cards} cannot be changed while the VM is running: the VM will be stopped, \
                      updated and started again"
                 ),
-                needs: if is_allowed { "" } else { "restart" },
-                at_next_start,
+                required_option: if is_allowed { "" } else { "restart" },
+                pending_fields,
             };
         }
-        let turn = |power, reason, at_next_start| Turn {
+        let power_plan = |power, reason, pending_fields| PowerPlan {
             power,
             reason,
-            needs: "",
-            at_next_start,
+            required_option: "",
+            pending_fields,
         };
-        if let Some(why) = failed_start(&self.draft, vm.id) {
-            return turn(Power::Starts, format!("its last start failed: {why}"), at_next_start);
+        if let Some(why) = start_failure(&self.draft, vm.id) {
+            return power_plan(
+                PowerChange::Start,
+                format!("its last start failed: {why}"),
+                pending_fields,
+            );
         }
         let mut conditions = status.iter().flat_map(|status| &status.conditions);
         // Of an earlier change.
-        let waits = conditions.find(|condition| condition.name.as_str() == NEXT_START);
-        let waits = waits.map(|waits| waits.text.clone());
-        if self.declared.restart && (waits.is_some() || !at_next_start.is_empty()) {
-            return turn(Power::Restarts, waits.unwrap_or_default(), at_next_start);
+        let pending = conditions.find(|condition| condition.name.as_str() == RESTART_REQUIRED);
+        let pending = pending.map(|pending| pending.text.clone());
+        if self.declared.restart && (pending.is_some() || !pending_fields.is_empty()) {
+            return power_plan(PowerChange::Restart, pending.unwrap_or_default(), pending_fields);
         }
         // If the same fields change again, the plan shows them.
-        if let Some(waits) = waits.filter(|_| at_next_start.is_empty()) {
-            let fields = waits.split_once(": ").map_or(waits.as_str(), |(_, fields)| fields);
+        if let Some(pending) = pending.filter(|_| pending_fields.is_empty()) {
+            let fields = pending.split_once(": ").map_or(pending.as_str(), |(_, fields)| fields);
             self.notes.push(format!(
                 "VM {} has pending changes: {fields}; add --restart to apply them",
                 vm.name
             ));
         }
-        turn(Power::Stays, String::new(), at_next_start)
+        power_plan(PowerChange::Unchanged, String::new(), pending_fields)
     }
 
-    fn update_vm(&mut self, vm: &Vm<'_>, update: Update, mut after: Vec<After>) -> Result<(), AdmissionError> {
-        let turn = self.turn(vm, &update);
+    fn update_vm(
+        &mut self,
+        vm: &DraftVm<'_>,
+        update: PlannedUpdate,
+        mut prerequisites: Vec<Prerequisite>,
+    ) -> Result<(), AdmissionError> {
+        let power_plan = self.plan_power(vm, &update);
         let (record, old) = (&update.before.value, update.before.value.spec());
         let is_changed = *old != update.spec;
-        if !is_changed && turn.power == Power::Stays {
+        if !is_changed && power_plan.power == PowerChange::Unchanged {
             self.unchanged += 1;
             return Ok(());
         }
-        self.take_ports(vm.id, &update.spec, old)?;
+        self.reserve_ports(vm.id, &update.spec, old)?;
         if is_changed && !self.has_created(vm.id) {
-            self.refuse_takeover(old, &update.spec)?;
+            self.check_takeover(old, &update.spec)?;
             self.notes.push(format!(
                 "VM {0} was not created by this environment. Settings that the files omit will be \
                  lost: export the VM to see its full configuration",
                 vm.name
             ));
         }
-        let restarts = matches!(turn.power, Power::Restarts | Power::OffMeanwhile);
+        let restarts = matches!(power_plan.power, PowerChange::Restart | PowerChange::StopUpdateStart);
         if restarts {
             // One at a time, so that a mistake stops one VM and not all.
-            after.extend(self.last_restart.map(After::done));
+            prerequisites.extend(self.last_restart.map(Prerequisite::done));
         }
         self.draft
             .put(record.with_spec(update.spec.clone())?.into(), update.before.revision);
-        let step = Step::UpdateVm {
+        let step = ApplyAction::UpdateVm {
             index: vm.declared.index,
             update: Box::new(update),
-            power: turn.power,
-            at_next_start: turn.at_next_start,
+            power: power_plan.power,
+            pending_fields: power_plan.pending_fields,
         };
         let at = self.push(
             "vm",
             &vm.name,
-            Change {
+            ApplyChange {
                 step,
-                after,
-                reason: turn.reason,
-                needs: turn.needs,
+                prerequisites,
+                reason: power_plan.reason,
+                required_option: power_plan.required_option,
             },
         );
         if restarts {
@@ -437,13 +466,13 @@ impl Planning<'_> {
     }
 
     /// A limited user may have created a VM of a declared name. With its disks, it would get the secrets of the files.
-    fn refuse_takeover(&self, old: &VmSpec, new: &VmSpec) -> Result<(), AdmissionError> {
-        for (name, known) in &self.view.users {
-            let scope = Scope::of(name, &known.value);
-            if let Scope::Only { key, value, .. } = &scope
-                && scope.has(old)
-                && !scope.has(new)
-                && !self.admitter.scope.is_limited()
+    fn check_takeover(&self, old: &VmSpec, new: &VmSpec) -> Result<(), AdmissionError> {
+        for (name, existing) in &self.view.users {
+            let scope = Scope::for_user(name, &existing.value);
+            if let Scope::Limited { key, value, .. } = &scope
+                && scope.contains(old)
+                && !scope.contains(new)
+                && !self.admission.scope.is_limited()
             {
                 return Err(AdmissionError::Field {
                     field: "name".to_owned(),
@@ -460,8 +489,8 @@ impl Planning<'_> {
     }
 
     /// Reserves the new exposed ports of a VM. Another VM of this plan may have taken one since the update was checked.
-    fn take_ports(&mut self, vm: VmId, new: &VmSpec, old: &VmSpec) -> Result<(), AdmissionError> {
-        if let Some((field, problem)) = exposed::refusals(&self.draft, new, Some(old)).into_iter().next() {
+    fn reserve_ports(&mut self, vm: VmId, new: &VmSpec, old: &VmSpec) -> Result<(), AdmissionError> {
+        if let Some((field, problem)) = exposed::check_ports(&self.draft, new, Some(old)).into_iter().next() {
             return Err(AdmissionError::Field { field, problem });
         }
         for exposed in &new.exposed_ports {

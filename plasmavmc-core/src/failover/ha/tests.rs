@@ -43,9 +43,9 @@ fn cluster(edit: impl FnOnce(&mut VmSpecFields)) -> Cluster {
 #[track_caller]
 fn check(cluster: &Cluster, host: u32, voters: usize, expected: &str) {
     let record = &cluster.view.vms[&vm_id(1)].record.as_ref().unwrap().value;
-    match leasing(&cluster.view, host_id(host), record, voters) {
-        Leasing::Leased => assert_eq!(expected, "leased"),
-        Leasing::Not(why) | Leasing::Never(why) => assert!(why.contains(expected), "{why}"),
+    match decide_lease(&cluster.view, host_id(host), record, voters) {
+        LeaseDecision::Leased => assert_eq!(expected, "leased"),
+        LeaseDecision::Deferred(why) | LeaseDecision::Ineligible(why) => assert!(why.contains(expected), "{why}"),
     }
 }
 
@@ -150,7 +150,7 @@ fn what_cannot_be_promised_is_refused_with_the_remedy() {
             fields.ha = HaPolicy::On;
         });
         let record = &cluster.view.vms[&vm_id(1)].record.as_ref().unwrap().value;
-        refusal(&cluster.view, record.spec(), voters)
+        check_requirements(&cluster.view, record.spec(), voters)
     };
     assert_eq!(refused(|_| (), 3), None);
     assert_eq!(refused(|fields| on_pool(fields, "shared"), 3), None);

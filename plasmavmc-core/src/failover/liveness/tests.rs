@@ -1,23 +1,23 @@
 use super::*;
 use crate::samples::{Cluster, NOW_MS, host_id};
-use crate::view::Contact;
+use crate::view::ObserverContact;
 
 /// A leader in contact that has received commits for a long time.
 fn cluster(hosts: u32) -> Cluster {
     let mut cluster = Cluster::of_hosts(hosts).leading_for(60_000);
-    cluster.heard.contact = Contact {
-        quorum_ago_ms: Some(100),
-        flowing_for_ms: 60_000,
+    cluster.heard.contact = ObserverContact {
+        quorum_age_ms: Some(100),
+        gapless_for_ms: 60_000,
         listening_for_ms: 600_000,
-        ..Contact::default()
+        ..ObserverContact::default()
     };
     cluster
 }
 
 fn fenced(cluster: &Cluster) -> Option<Vec<HostId>> {
-    match judge(&cluster.view, &cluster.heard, NOW_MS) {
-        Judgement::Fence(overdue) => Some(overdue.iter().map(|overdue| overdue.host).collect()),
-        Judgement::Wait(_) => None,
+    match decide_fencing(&cluster.view, &cluster.heard, NOW_MS) {
+        FenceDecision::Fence(overdue) => Some(overdue.iter().map(|overdue| overdue.host).collect()),
+        FenceDecision::Wait(_) => None,
     }
 }
 
@@ -43,16 +43,16 @@ fn nobody_who_does_not_lead_gives_up_a_host() {
 
 #[test]
 fn silence_counts_only_while_the_reader_can_hear() {
-    let check = |edit: fn(&mut Contact), is_heard: bool| {
+    let check = |edit: fn(&mut ObserverContact), is_heard: bool| {
         let mut cluster = cluster(3).silent(2, 60_000);
         edit(&mut cluster.heard.contact);
         assert_eq!(fenced(&cluster).is_some(), is_heard, "{:?}", cluster.heard.contact);
     };
     check(|_| (), true);
-    check(|contact| contact.quorum_ago_ms = None, false);
-    check(|contact| contact.quorum_ago_ms = Some(1001), false);
-    check(|contact| contact.flowing_for_ms = 2499, false);
-    check(|contact| contact.flowing_for_ms = 2500, true);
+    check(|contact| contact.quorum_age_ms = None, false);
+    check(|contact| contact.quorum_age_ms = Some(1001), false);
+    check(|contact| contact.gapless_for_ms = 2499, false);
+    check(|contact| contact.gapless_for_ms = 2500, true);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_host_that_was_never_heard_gets_the_time_of_a_boot() {
     // The host sent heartbeats, then stopped.
     check(30_000, 8000, &[host_id(2)]);
     let mut without_note = cluster(3);
-    without_note.heard.ago_ms.remove(&host_id(2));
+    without_note.heard.age_ms.remove(&host_id(2));
     assert_eq!(fenced(&without_note), Some(vec![host_id(2)]));
 }
 
@@ -83,7 +83,7 @@ fn a_host_that_was_lost_while_a_member_listened_gets_no_time_of_a_boot() {
     let check = |heard_since: fn(u64) -> Option<u64>, listening_for_ms, expected: &[HostId]| {
         let mut cluster = cluster(3).silent(2, listening_for_ms);
         cluster.heard.contact.listening_for_ms = listening_for_ms;
-        cluster.heard.contact.heard_since_revision = heard_since(heartbeat(&cluster));
+        cluster.heard.contact.listening_since_revision = heard_since(heartbeat(&cluster));
         let contact = cluster.heard.contact;
         assert_eq!(fenced(&cluster).as_deref(), Some(expected), "{contact:?}");
     };
@@ -104,20 +104,20 @@ fn a_host_that_was_lost_while_a_member_listened_gets_no_time_of_a_boot() {
 
 #[test]
 fn what_others_have_heard_does_not_make_up_for_a_deaf_reader() {
-    let check = |edit: fn(&mut Contact), is_heard: bool| {
+    let check = |edit: fn(&mut ObserverContact), is_heard: bool| {
         let mut cluster = cluster(3).silent(2, 6000);
         let contact = &mut cluster.heard.contact;
-        (contact.listening_for_ms, contact.heard_since_revision) = (6000, Some(0));
+        (contact.listening_for_ms, contact.listening_since_revision) = (6000, Some(0));
         edit(contact);
         assert_eq!(fenced(&cluster).is_some(), is_heard, "{:?}", cluster.heard.contact);
     };
     check(|_| (), true);
-    check(|contact| contact.quorum_ago_ms = None, false);
-    check(|contact| contact.flowing_for_ms = 2499, false);
+    check(|contact| contact.quorum_age_ms = None, false);
+    check(|contact| contact.gapless_for_ms = 2499, false);
     // Most hosts are overdue at once, so they are not fenced yet.
     let mut two = cluster(3).silent(2, 6500).silent(3, 6500);
     let contact = &mut two.heard.contact;
-    (contact.listening_for_ms, contact.heard_since_revision) = (6500, Some(0));
+    (contact.listening_for_ms, contact.listening_since_revision) = (6500, Some(0));
     assert_eq!(fenced(&two), None);
 }
 
@@ -125,7 +125,7 @@ fn what_others_have_heard_does_not_make_up_for_a_deaf_reader() {
 fn a_host_without_a_heartbeat_that_can_be_read_gets_the_time_of_a_boot() {
     let mut cluster = cluster(3).silent(2, 60_000);
     let contact = &mut cluster.heard.contact;
-    (contact.listening_for_ms, contact.heard_since_revision) = (60_000, Some(0));
+    (contact.listening_for_ms, contact.listening_since_revision) = (60_000, Some(0));
     assert_eq!(fenced(&cluster), Some(vec![host_id(2)]));
     cluster.view.hosts.get_mut(&host_id(2)).unwrap().heartbeat = None;
     assert_eq!(fenced(&cluster), Some(vec![]));
@@ -157,13 +157,13 @@ fn a_witness_is_no_host_to_give_up_or_to_take_over() {
 #[test]
 fn a_guard_that_may_be_late_is_told_to_be_early() {
     let timings = Timings::default();
-    assert_eq!(early_ms(&timings, true), 0);
-    assert_eq!(early_ms(&timings, false), 1000);
+    assert_eq!(freeze_margin_ms(&timings, true), 0);
+    assert_eq!(freeze_margin_ms(&timings, false), 1000);
     let wide = Timings::new(plasmavmc_types::TimingsFields {
         failover_after_ms: 7000,
         ..*timings
     });
-    assert_eq!(early_ms(&wide.unwrap(), false), 0);
+    assert_eq!(freeze_margin_ms(&wide.unwrap(), false), 0);
 }
 
 fn timings(heartbeat_ms: u64, freeze_after_ms: u64, failover_after_ms: u64) -> Timings {
@@ -192,7 +192,7 @@ fn heartbeats_under(lease_ms: u64, failover_ms: u64) -> Cluster {
 fn a_host_that_has_not_learnt_of_a_change_is_judged_by_the_terms_of_its_last_heartbeat() {
     let check = |(lease_ms, failover_ms), today: Timings, ago_ms, is_fenced: bool| {
         let mut cluster = heartbeats_under(lease_ms, failover_ms).silent(2, ago_ms);
-        cluster.view.set(|config| config.timings = today);
+        cluster.view.edit_settings(|config| config.timings = today);
         let expected: &[HostId] = if is_fenced { &[host_id(2)] } else { &[] };
         assert_eq!(
             fenced(&cluster).as_deref(),
@@ -229,7 +229,7 @@ fn when_most_seem_gone_each_is_looked_at_once_more_after_its_own_time() {
 fn a_host_that_may_heartbeat_less_often_gets_longer_to_be_heard_after_a_gap() {
     let check = |(lease_ms, failover_ms), flowing_for_ms, is_heard: bool| {
         let mut cluster = heartbeats_under(lease_ms, failover_ms).silent(2, 60_000);
-        cluster.heard.contact.flowing_for_ms = flowing_for_ms;
+        cluster.heard.contact.gapless_for_ms = flowing_for_ms;
         assert_eq!(fenced(&cluster).is_some(), is_heard, "{lease_ms} {flowing_for_ms}");
     };
     check((4000, 6000), 2499, false);

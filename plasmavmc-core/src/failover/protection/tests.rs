@@ -18,12 +18,15 @@ fn of_memory(memory_mb: u64) -> impl FnOnce(&mut VmSpecFields) {
 #[test]
 fn what_is_not_leased_is_told_with_the_reason() {
     let check = |cluster: &Cluster, voters, expected: Option<&str>| {
-        let told = unprotected(&cluster.view, voters);
+        let told = unprotected_vms(&cluster.view, voters);
         assert_eq!(told.len(), usize::from(expected.is_some()), "{told:?}");
-        assert_eq!(why_not(&cluster.view, vm_id(1), voters).is_some(), expected.is_some());
+        assert_eq!(
+            unprotected_reason(&cluster.view, vm_id(1), voters).is_some(),
+            expected.is_some()
+        );
         if let (Some(told), Some(words)) = (told.first(), expected) {
             assert_eq!((told.vm, told.host), (vm_id(1), host_id(1)));
-            assert!(told.why.contains(words), "{told:?}");
+            assert!(told.reason.contains(words), "{told:?}");
         }
     };
     let placed = Cluster::of_hosts(2).with_vm(1).placed(1, 1);
@@ -44,16 +47,16 @@ fn what_is_not_leased_is_told_with_the_reason() {
 fn what_is_meant_to_stay_is_no_news() {
     let off = |fields: &mut VmSpecFields| fields.ha = HaPolicy::Off;
     let cluster = running(Cluster::of_hosts(2).with_vm_of(1, off).placed(1, 1), 1, false);
-    assert_eq!(unprotected(&cluster.view, 3), []);
-    let why = why_not(&cluster.view, vm_id(1), 3);
+    assert_eq!(unprotected_vms(&cluster.view, 3), []);
+    let why = unprotected_reason(&cluster.view, vm_id(1), 3);
     assert_eq!(why.as_deref(), Some("HA is disabled (ha = off)"));
 }
 
 #[test]
 fn what_would_fit_nowhere_after_a_loss_is_told_for_each_host() {
     let check = |cluster: &Cluster, expected: &[(u32, &[u32])]| {
-        let losses = losses(&cluster.view, &cluster.heard);
-        let found: Vec<(HostId, Vec<VmId>)> = losses.into_iter().map(|loss| (loss.host, loss.homeless)).collect();
+        let losses = capacity_shortfalls(&cluster.view, &cluster.heard);
+        let found: Vec<(HostId, Vec<VmId>)> = losses.into_iter().map(|loss| (loss.host, loss.unplaceable)).collect();
         let expected: Vec<(HostId, Vec<VmId>)> = expected
             .iter()
             .map(|(host, vms)| (host_id(*host), vms.iter().map(|vm| vm_id(*vm)).collect()))
@@ -84,7 +87,7 @@ fn of_a_lease_is_left_what_was_not_silent() {
     assert_eq!(left(&Cluster::of_hosts(2).silent(1, 600)), 3400);
     assert_eq!(left(&Cluster::of_hosts(2).silent(1, 4001)), 0);
     let mut unheard = Cluster::of_hosts(2);
-    unheard.heard.ago_ms.clear();
+    unheard.heard.age_ms.clear();
     assert_eq!(left(&unheard), 0);
 }
 
@@ -98,27 +101,30 @@ fn a_host_may_fail_if_a_majority_remains_and_every_vm_would_start_elsewhere() {
             })
             .collect::<Vec<_>>()
     };
-    let unprotected = [Unprotected {
+    let unprotected = [UnprotectedVm {
         vm: vm_id(1),
         host: host_id(1),
-        why: String::new(),
+        reason: String::new(),
     }];
-    let losses = [Loss {
+    let losses = [CapacityShortfall {
         host: host_id(1),
-        homeless: vec![vm_id(2)],
+        unplaceable: vec![vm_id(2)],
     }];
-    assert_eq!(tolerance(&voters(2, 2), &unprotected, &losses), Tolerance::TooFewVoters);
+    assert_eq!(
+        tolerance(&voters(2, 2), &unprotected, &losses),
+        FaultTolerance::TooFewVoters
+    );
     assert_eq!(
         tolerance(&voters(3, 4), &[], &[]),
-        Tolerance::VotersOffline(vec!["h3".to_owned()])
+        FaultTolerance::VotersOffline(vec!["h3".to_owned()])
     );
-    assert_eq!(tolerance(&voters(4, 5), &[], &[]), Tolerance::Tolerant);
+    assert_eq!(tolerance(&voters(4, 5), &[], &[]), FaultTolerance::Tolerant);
     assert_eq!(
         tolerance(&voters(3, 3), &unprotected, &losses),
-        Tolerance::Unprotected(vec![vm_id(1)])
+        FaultTolerance::UnprotectedVms(vec![vm_id(1)])
     );
     assert_eq!(
         tolerance(&voters(3, 3), &[], &losses),
-        Tolerance::NoCapacity(losses[0].clone())
+        FaultTolerance::NoCapacity(losses[0].clone())
     );
 }

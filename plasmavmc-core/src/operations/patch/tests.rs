@@ -9,46 +9,46 @@ fn units(names: &[&str]) -> BTreeSet<String> {
 #[test]
 fn what_a_guest_prints_is_understood() {
     let table = [
-        ("packages=none\n", Inspection::default()),
+        ("packages=none\n", GuestInspection::default()),
         (
             "work=yes\n",
-            Inspection {
-                is_working: true,
-                ..Inspection::default()
+            GuestInspection {
+                update_in_progress: true,
+                ..GuestInspection::default()
             },
         ),
         (
             "blocked=apt-get is at work\n",
-            Inspection {
+            GuestInspection {
                 blocked: Some("apt-get is at work".to_owned()),
-                ..Inspection::default()
+                ..GuestInspection::default()
             },
         ),
         (
             "failed=a.service\nroom=900 /\nroom=40 /boot\n\
              packages=apt\nupdates=7\nreboot=needed\nreboot=expected\nnew=1\n",
-            Inspection {
-                has_packages: true,
+            GuestInspection {
+                has_package_manager: true,
                 updates: 7,
-                reboot: Reboot::Needed,
-                room: vec![(900, "/".to_owned()), (40, "/boot".to_owned())],
+                reboot: RebootRequirement::Needed,
+                free_space: vec![(900, "/".to_owned()), (40, "/boot".to_owned())],
                 failed_units: units(&["a.service"]),
-                ..Inspection::default()
+                ..GuestInspection::default()
             },
         ),
     ];
     for (output, expected) in table {
-        assert_eq!(read(output), expected, "{output}");
+        assert_eq!(parse_inspection(output), expected, "{output}");
     }
 }
 
 #[test]
 fn work_that_left_no_result_was_interrupted() {
     let check = |output, expected: &str| {
-        let said = match read_work(output) {
-            Work::Running => "goes on".to_owned(),
-            Work::Done => "done".to_owned(),
-            Work::Failed(why) => why,
+        let said = match parse_status(output) {
+            PatchStatus::Running => "goes on".to_owned(),
+            PatchStatus::Done => "done".to_owned(),
+            PatchStatus::Failed(why) => why,
         };
         assert!(said.contains(expected), "{output}: {said}");
     };
@@ -70,11 +70,11 @@ fn an_update_needs_room_where_packages_and_kernels_go() {
         (149, "/boot", false),
         (150, "/boot", true),
     ] {
-        let seen = Inspection {
-            room: vec![(10_000, "/var".to_owned()), (mb, place.to_owned())],
-            ..Inspection::default()
+        let seen = GuestInspection {
+            free_space: vec![(10_000, "/var".to_owned()), (mb, place.to_owned())],
+            ..GuestInspection::default()
         };
-        assert_eq!(lack_of_room(&seen).is_none(), is_enough, "{mb} {place}");
+        assert_eq!(check_free_space(&seen).is_none(), is_enough, "{mb} {place}");
     }
 }
 
@@ -82,19 +82,19 @@ fn an_update_needs_room_where_packages_and_kernels_go() {
 fn a_guest_is_rebooted_only_if_that_is_needed_or_wanted() {
     use RebootPolicy::{Always, IfNeeded, Never};
     for (when, reboot, has_updated, expected) in [
-        (IfNeeded, Reboot::No, true, false),
-        (IfNeeded, Reboot::Expected, true, false),
-        (IfNeeded, Reboot::Needed, false, true),
-        (Never, Reboot::Needed, true, false),
-        (Always, Reboot::No, true, true),
+        (IfNeeded, RebootRequirement::No, true, false),
+        (IfNeeded, RebootRequirement::Expected, true, false),
+        (IfNeeded, RebootRequirement::Needed, false, true),
+        (Never, RebootRequirement::Needed, true, false),
+        (Always, RebootRequirement::No, true, true),
         // Running the command again must not reboot the guest again.
-        (Always, Reboot::No, false, false),
+        (Always, RebootRequirement::No, false, false),
     ] {
-        let seen = Inspection {
+        let seen = GuestInspection {
             reboot,
-            ..Inspection::default()
+            ..GuestInspection::default()
         };
-        assert_eq!(is_rebooted(when, &seen, has_updated), expected, "{when:?} {reboot:?}");
+        assert_eq!(should_reboot(when, &seen, has_updated), expected, "{when:?} {reboot:?}");
     }
 }
 
@@ -110,7 +110,7 @@ fn the_phases_follow_from_the_inspections() {
         };
         let mut phases = Vec::new();
         for output in outputs {
-            patch.progress = advance(&patch, &read(output), "boot")?;
+            patch.progress = advance(&patch, &parse_inspection(output), "boot")?;
             phases.push(patch.progress.phase);
         }
         Ok::<_, String>(format!("{phases:?}"))

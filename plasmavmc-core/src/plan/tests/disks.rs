@@ -24,7 +24,7 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
     let away = check(&deleted.clone().silent(1, 60_000), &[ControlKind::FinishOperation]);
     assert_eq!(operation_in(&away[0]).state, OperationState::Done);
     let kept = deleted.clone().change(1, |record| record.clone().keeping_disks());
-    let actions = check(&kept, &[ControlKind::Forget]);
+    let actions = check(&kept, &[ControlKind::Purge]);
     let step = &after(&kept, &actions).view.operations[&operation_id(1)].value.step;
     let flags = "--disk pool=default,volume=root,kept-from=00000001-0000-4000-8000-000000000001,size=SIZE";
     assert!(step.contains(flags), "{step}");
@@ -38,7 +38,7 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
     let removed = |fields: &mut VmStatusFields| {
         (fields.state, fields.volumes) = (ObservedState::Stopped, Default::default());
     };
-    check(&deleted.says_of(1, removed), &[ControlKind::Forget]);
+    check(&deleted.says_of(1, removed), &[ControlKind::Purge]);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn a_deletion_says_which_files_stay() {
         .with_vm_of(1, |fields| fields.disks = vec![disk])
         .deleted(1)
         .with_operation(1, 1, OperationKind::Delete);
-    let actions = check(&deleted, &[ControlKind::Forget]);
+    let actions = check(&deleted, &[ControlKind::Purge]);
     let step = &after(&deleted, &actions).view.operations[&operation_id(1)].value.step;
     assert_eq!(step, "its files were not deleted: /srv/web.qcow2");
 }
@@ -79,7 +79,7 @@ fn whoever_keeps_disks_is_told_all_that_a_new_vm_has_to_say_to_get_them() {
     });
     let deleted = stopped.deleted(1).with_operation(1, 1, OperationKind::Delete);
     let kept = deleted.change(1, |record| record.clone().keeping_disks());
-    let actions = check(&kept, &[ControlKind::Forget]);
+    let actions = check(&kept, &[ControlKind::Purge]);
     let id = vm_id(1);
     let expected = format!(
         "its disks are kept and are not reused automatically; to attach them to a new VM: --disk \

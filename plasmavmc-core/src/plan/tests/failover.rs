@@ -1,16 +1,16 @@
 use plasmavmc_types::{HaPolicy, SessionState};
 
 use super::*;
-use crate::view::{Contact, Stored};
+use crate::view::{ObserverContact, Stored};
 
 /// A leader in good contact.
 pub fn listening(mut cluster: Cluster) -> Cluster {
     cluster.heard.leading_for_ms = Some(60_000);
-    cluster.heard.contact = Contact {
-        quorum_ago_ms: Some(100),
-        flowing_for_ms: 60_000,
+    cluster.heard.contact = ObserverContact {
+        quorum_age_ms: Some(100),
+        gapless_for_ms: 60_000,
         listening_for_ms: 600_000,
-        ..Contact::default()
+        ..ObserverContact::default()
     };
     cluster
 }
@@ -77,7 +77,7 @@ fn what_was_not_claimed_as_leased_waits_for_its_host() {
         let spec = record.spec().edit(|fields| fields.ha = HaPolicy::Off);
         record.with_spec(spec.unwrap()).unwrap()
     });
-    check(&switched_off, &[ControlKind::NoteWaiting]);
+    check(&switched_off, &[ControlKind::RecordWaiting]);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn without_room_it_waits_visibly_and_starts_when_room_comes() {
         .placed(2, 2)
         .says(2, ObservedState::Running);
     let full = listening(fenced(leased(full, 1), 1));
-    let noted = check(&full, &[ControlKind::NoteWaiting]);
+    let noted = check(&full, &[ControlKind::RecordWaiting]);
     let text = &noted[0].change.decision.as_ref().unwrap().text;
     assert!(text.contains("was fenced") && text.contains("7000 MB"), "{text}");
     check(&full.with_host(3, |_| ()), &[ControlKind::Failover]);

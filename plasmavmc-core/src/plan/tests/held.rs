@@ -13,7 +13,7 @@ fn recovered(mut cluster: Cluster) -> Cluster {
         generation: 7,
         at_ms: NOW_MS + 10_000,
     };
-    cluster.view.set(|config| config.recovery = recovery);
+    cluster.view.edit_settings(|config| config.recovery = recovery);
     let session = &mut cluster.view.hosts.get_mut(&host_id(2)).unwrap().session;
     let before = session.take().unwrap();
     let state = SessionState::Unconfirmed;
@@ -28,7 +28,7 @@ fn recovered(mut cluster: Cluster) -> Cluster {
 /// above all earlier ones.
 fn check_held(cluster: Cluster, kind: ControlKind) {
     let cluster = recovered(cluster);
-    let noted = check(&cluster, &[ControlKind::NoteWaiting]);
+    let noted = check(&cluster, &[ControlKind::RecordWaiting]);
     let text = &noted[0].change.decision.as_ref().unwrap().text;
     assert!(text.contains("host h2") && text.contains("as dead"), "{text}");
     let actions = check(&cluster.without_host(2), &[kind]);
@@ -43,17 +43,17 @@ fn what_may_run_on_a_lost_host_waits_until_it_is_said_to_be_off() {
         fields.state = ObservedState::Running;
         fields.process = Some(crate::samples::process());
     });
-    check_held(leased, ControlKind::Replace);
+    check_held(leased, ControlKind::Relocate);
     // Its last report may be outdated.
-    check_held(placed().says(1, ObservedState::Stopped), ControlKind::Replace);
-    check_held(placed(), ControlKind::Replace);
+    check_held(placed().says(1, ObservedState::Stopped), ControlKind::Relocate);
+    check_held(placed(), ControlKind::Relocate);
 }
 
 #[test]
 fn what_was_to_be_placed_may_have_been_placed_by_those_who_were_lost() {
     check_held(Cluster::of_hosts(2).with_vm(1), ControlKind::Place);
     let mut later = recovered(Cluster::of_hosts(2).with_vm(1));
-    later.view.set(|config| config.recovery.at_ms = 0);
+    later.view.edit_settings(|config| config.recovery.at_ms = 0);
     let actions = check(&later, &[ControlKind::Place]);
     assert_eq!(placement_in(&actions[0]).0, host_id(1), "ordered since, it is nowhere");
 }

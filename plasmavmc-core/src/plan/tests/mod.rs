@@ -1,6 +1,6 @@
 use plasmavmc_types::{
-    Dependency, DependencyReached, HostMode, Incarnation, Leaving, ObservedState, OperationKind, OperationState,
-    VmSpecFields,
+    DeparturePolicy, Dependency, DependencyCondition, HostMode, Incarnation, ObservedState, OperationKind,
+    OperationState, VmSpecFields,
 };
 
 use super::*;
@@ -23,7 +23,7 @@ fn plan_of(cluster: &Cluster) -> Vec<ControlAction> {
     let actions = plan(&cluster.view, &cluster.heard, NOW_MS);
     for action in &actions {
         assert!(!action.change.expects.is_empty(), "{action:#?}");
-        assert_eq!(action.change.unguarded(), [], "{action:#?}");
+        assert_eq!(action.change.unguarded_keys(), [], "{action:#?}");
         assert!(action.change.holds_in(&cluster.view), "{action:#?}");
     }
     actions
@@ -113,7 +113,7 @@ fn what_is_wanted_on_is_placed_and_its_operation_says_where() {
 #[test]
 fn what_depends_on_another_waits_for_it() {
     let needs = |fields: &mut VmSpecFields| {
-        let until = DependencyReached::Running;
+        let until = DependencyCondition::Running;
         fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
     };
     let cluster = Cluster::of_hosts(1)
@@ -121,7 +121,7 @@ fn what_depends_on_another_waits_for_it() {
         .with_vm(2)
         .placed(2, 1)
         .with_operation(1, 1, OperationKind::Start);
-    let actions = check(&cluster, &[ControlKind::NoteWaiting]);
+    let actions = check(&cluster, &[ControlKind::RecordWaiting]);
     assert_eq!(
         operation_in(&actions[0]).step,
         "waiting for VM vm2, which is not placed"
@@ -134,7 +134,7 @@ fn a_note_is_renewed_only_now_and_then() {
     let cluster = Cluster::of_hosts(1)
         .with_vm_of(1, |fields| fields.memory_mb = 9000)
         .with_operation(1, 1, OperationKind::Create);
-    let noted = after(&cluster, &check(&cluster, &[ControlKind::NoteWaiting]));
+    let noted = after(&cluster, &check(&cluster, &[ControlKind::RecordWaiting]));
     // Another VM is added, and the numbers in the reason change.
     let other = noted.with_vm(2).placed(2, 1).says(2, ObservedState::Running);
     check(&other, &[]);
@@ -148,9 +148,9 @@ fn a_note_is_renewed_only_now_and_then() {
 #[test]
 fn what_is_stopped_leaves_a_host_that_is_emptied() {
     for cluster in [stopped().off(1), stopped(), placed()] {
-        let actions = check(&cluster.clone().mode(1, HostMode::Draining), &[ControlKind::Replace]);
+        let actions = check(&cluster.clone().mode(1, HostMode::Draining), &[ControlKind::Relocate]);
         assert_eq!(placement_in(&actions[0]), (host_id(2), 2));
-        check(&cluster.mode(1, HostMode::Maintenance), &[ControlKind::Replace]);
+        check(&cluster.mode(1, HostMode::Maintenance), &[ControlKind::Relocate]);
     }
 }
 
@@ -166,7 +166,7 @@ fn what_may_run_is_never_moved() {
         let cluster = placed().says_of(1, |fields| (fields.state, fields.process) = (state, process));
         check(&cluster.clone().mode(1, HostMode::Draining), &[]);
         check(&cluster.clone().silent(1, 3_600_000), &[]);
-        check(&cluster.clone().departing(1, Leaving::Move, NOW_MS), &[]);
+        check(&cluster.clone().departing(1, DeparturePolicy::Move, NOW_MS), &[]);
         check(&cluster.off(1).mode(1, HostMode::Maintenance), &[]);
     }
 }
@@ -178,7 +178,7 @@ fn what_was_on_a_host_that_was_taken_out_goes_on_elsewhere() {
     });
     check(&running.clone().silent(1, 3_600_000), &[]);
     let lost = running.without_host(1);
-    let actions = check(&lost, &[ControlKind::Replace]);
+    let actions = check(&lost, &[ControlKind::Relocate]);
     assert_eq!(placement_in(&actions[0]), (host_id(2), 2));
     // If the host is back when this is committed, the transaction fails.
     let mut back = lost.clone();
@@ -191,9 +191,9 @@ fn what_was_on_a_host_that_was_taken_out_goes_on_elsewhere() {
         plasmavmc_types::VmState::Pending
     );
 
-    check(&lost.clone().deleted(1), &[ControlKind::Forget]);
+    check(&lost.clone().deleted(1), &[ControlKind::Purge]);
     // A VM that is wanted off moves as well, so that it can be started; its disks may prevent that.
-    check(&lost.off(1), &[ControlKind::Replace]);
+    check(&lost.off(1), &[ControlKind::Relocate]);
 }
 
 #[test]
@@ -207,19 +207,19 @@ fn a_vm_whose_disks_were_on_a_host_that_was_taken_out_waits() {
     };
     let cluster = Cluster::of_hosts(2).with_vm_of(1, disk).placed(1, 1);
     let cluster = cluster.says(1, ObservedState::Running).without_host(1);
-    let actions = check(&cluster, &[ControlKind::NoteWaiting]);
+    let actions = check(&cluster, &[ControlKind::RecordWaiting]);
     let text = &actions[0].change.decision.as_ref().unwrap().text;
     assert!(
         text.contains("was removed from") && text.contains("cannot access the VM's storage on"),
         "{text}"
     );
-    check(&cluster.deleted(1), &[ControlKind::Forget]);
+    check(&cluster.deleted(1), &[ControlKind::Purge]);
 }
 
 #[test]
 fn what_is_to_start_leaves_a_host_that_is_silent() {
-    check(&stopped().silent(1, 6000), &[ControlKind::Replace]);
-    check(&placed().silent(1, 6000), &[ControlKind::Replace]);
+    check(&stopped().silent(1, 6000), &[ControlKind::Relocate]);
+    check(&placed().silent(1, 6000), &[ControlKind::Relocate]);
     check(&stopped().off(1).silent(1, 6000), &[]);
     check(&stopped(), &[]);
 }
@@ -231,7 +231,7 @@ fn what_failed_stays_until_somebody_starts_it() {
         .says(1, ObservedState::Failed { reason })
         .mode(1, HostMode::Draining);
     check(&failed.clone().without_host(2), &[]);
-    check(&failed.on(1), &[ControlKind::Replace]);
+    check(&failed.on(1), &[ControlKind::Relocate]);
 }
 
 #[test]
@@ -254,14 +254,14 @@ fn a_tombstone_goes_with_everything_once_nothing_can_run() {
             .deleted(1)
             .with_operation(1, 1, OperationKind::Delete)
             .with_operation(2, 1, STOP);
-        let actions = check(&cluster, &[ControlKind::Forget]);
+        let actions = check(&cluster, &[ControlKind::Purge]);
         let empty = after(&cluster, &actions).view;
         assert!(
             empty.vms.is_empty() && empty.names.is_empty() && empty.numbers.is_empty(),
             "{empty:#?}"
         );
         assert_eq!(empty.operations[&operation_id(1)].value.state, OperationState::Done);
-        assert!(empty.operations[&operation_id(2)].value.is_ended());
+        assert!(empty.operations[&operation_id(2)].value.is_finished());
     }
     check(&placed().says(1, ObservedState::Running).deleted(1), &[]);
 }
@@ -359,7 +359,7 @@ fn incarnations_only_go_up() {
 }
 
 /// The most comparisons and writes that the store accepts in one transaction.
-const MOST_OPS: usize = 512;
+const MAX_OPS: usize = 512;
 
 #[test]
 fn however_many_operations_wait_a_transaction_takes_what_it_can() {
@@ -379,11 +379,7 @@ fn however_many_operations_wait_a_transaction_takes_what_it_can() {
         let mut cluster = cluster;
         for _ in 0..10 {
             let actions = plan_of(&cluster);
-            assert!(
-                actions.iter().all(|action| ops(action) <= MOST_OPS),
-                "{}",
-                actions.len()
-            );
+            assert!(actions.iter().all(|action| ops(action) <= MAX_OPS), "{}", actions.len());
             cluster = after(&cluster, &actions);
         }
         assert_eq!(plan_of(&cluster), []);

@@ -13,7 +13,9 @@ fn many_are_placed_in_one_plan_without_filling_a_host_twice() {
         *per_host.entry(placement_in(action).0).or_default() += 1;
     }
     assert_eq!(per_host.into_values().collect::<Vec<_>>(), [8, 8]);
-    let waiting = actions.iter().filter(|action| action.kind == ControlKind::NoteWaiting);
+    let waiting = actions
+        .iter()
+        .filter(|action| action.kind == ControlKind::RecordWaiting);
     assert_eq!(waiting.count(), 4);
 }
 
@@ -22,7 +24,7 @@ fn higher_priority_goes_first() {
     let high = |fields: &mut VmSpecFields| (fields.priority, fields.memory_mb) = (200, 5000);
     let low = |fields: &mut VmSpecFields| fields.memory_mb = 5000;
     let cluster = Cluster::of_hosts(1).with_vm_of(1, low).with_vm_of(2, high);
-    let actions = check(&cluster, &[ControlKind::Place, ControlKind::NoteWaiting]);
+    let actions = check(&cluster, &[ControlKind::Place, ControlKind::RecordWaiting]);
     assert_eq!(actions[0].vm, Some(vm_id(2)));
 }
 

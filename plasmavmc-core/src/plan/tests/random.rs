@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::Leaving;
+use plasmavmc_types::DeparturePolicy;
 use proptest::prelude::*;
 
 use super::*;
@@ -46,9 +46,9 @@ fn cluster_of(situations: &[Situation], modes: &[u8]) -> Cluster {
         cluster = match mode {
             0 => cluster.mode(host, HostMode::Draining),
             1 => cluster.silent(host, 60_000),
-            2 => cluster.departing(host, Leaving::Move, NOW_MS + 60_000),
+            2 => cluster.departing(host, DeparturePolicy::Move, NOW_MS + 60_000),
             3 => cluster
-                .departing(host, Leaving::Stay, NOW_MS - 60_000)
+                .departing(host, DeparturePolicy::Stay, NOW_MS - 60_000)
                 .silent(host, 60_000),
             _ => cluster,
         };
@@ -57,7 +57,7 @@ fn cluster_of(situations: &[Situation], modes: &[u8]) -> Cluster {
         cluster = cluster.with_vm_of(number, |fields| {
             fields.memory_mb = it.memory_mb;
             if it.needs_first && number > 1 {
-                let until = DependencyReached::Running;
+                let until = DependencyCondition::Running;
                 fields.depends_on = vec![Dependency { vm: vm_id(1), until }];
             }
         });
@@ -115,7 +115,7 @@ proptest! {
         // Only VMs that were moved may note again why they wait. A VM that failed and moved may have left room for
         // others.
         let notes = plan_of(&once);
-        let is_note = |action: &ControlAction| action.kind == ControlKind::NoteWaiting;
+        let is_note = |action: &ControlAction| action.kind == ControlKind::RecordWaiting;
         let leaves_room = actions.iter().any(|action| action.kind == ControlKind::Retry);
         prop_assert!(leaves_room || notes.iter().all(is_note), "{:#?} after {:#?}", notes, actions);
         let step = |cluster, _| after(&cluster, &plan_of(&cluster));
@@ -133,9 +133,9 @@ proptest! {
         let after = after(&cluster, &actions);
         for action in &actions {
             let Some(vm) = action.vm.and_then(|vm| cluster.view.vms.get(&vm)) else { continue };
-            if matches!(action.kind, ControlKind::Replace | ControlKind::Forget) {
+            if matches!(action.kind, ControlKind::Relocate | ControlKind::Purge) {
                 let claimed = vm.current_status().is_some();
-                prop_assert!(!claimed || crate::vms::visible::runs_nowhere(vm), "{:#?}", vm);
+                prop_assert!(!claimed || crate::vms::visible::is_confirmed_stopped(vm), "{:#?}", vm);
             }
         }
         for (host, (memory_mb, gets)) in used(&after.view) {
@@ -152,8 +152,8 @@ fn used(view: &ClusterView) -> BTreeMap<HostId, (u64, u32)> {
         let (Some(record), Some(placement)) = (&vm.record, &vm.placement) else {
             continue;
         };
-        let may_run = vm.current_status().is_some() && !crate::vms::visible::runs_nowhere(vm);
-        if is_wanted_on(&record.value) || may_run {
+        let may_run = vm.current_status().is_some() && !crate::vms::visible::is_confirmed_stopped(vm);
+        if should_run(&record.value) || may_run {
             let used = used.entry(placement.value.host).or_default();
             used.0 += record.value.spec().memory_mb;
             used.1 += 1;

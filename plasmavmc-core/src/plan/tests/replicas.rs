@@ -1,13 +1,14 @@
 //! VMs with replicated disks.
 
 use plasmavmc_types::{
-    Copies, Copy, CopyState, Disk, DiskLocation, Firmware, HaPolicy, PoolName, PoolPlace, ShortName, VmSpecFields,
+    Disk, DiskLocation, Firmware, HaPolicy, PoolInfo, PoolName, Replica, ReplicaRecord, ReplicaState, ShortName,
+    VmSpecFields,
 };
 
 use super::failover::{fenced, leased};
 use super::*;
-use crate::failover::ha::leasing;
-use crate::failover::protection::{Fate, after_loss, unprotected};
+use crate::failover::ha::decide_lease;
+use crate::failover::protection::{FailoverOutcome, simulate_failure, unprotected_vms};
 use crate::replicas::{COLD_START_AFTER_MS, record};
 
 /// VM 1 has just been started on the first of three hosts, and has no replica yet.
@@ -22,7 +23,7 @@ fn alone() -> Cluster {
         cluster.with_host(host, |fields| fields.facts.pools = vec![pool.clone()])
     });
     let cluster = hosts.with_vm_of(1, |fields| {
-        fields.copies = 2;
+        fields.replicas = 2;
         fields.disks = vec![Disk::new(name, location, 8)];
     });
     let mut cluster = leased(cluster.placed(1, 1), 1);
@@ -34,19 +35,19 @@ fn alone() -> Cluster {
     cluster
 }
 
-fn copies(cluster: &mut Cluster) -> &mut Copies {
+fn copies(cluster: &mut Cluster) -> &mut ReplicaRecord {
     let vm = cluster.view.vms.get_mut(&vm_id(1)).unwrap();
-    &mut vm.copies.as_mut().unwrap().value
+    &mut vm.replicas.as_mut().unwrap().value
 }
 
 /// The third host has a copy, too. Placement alone would prefer the second one.
-fn with_replica(state: CopyState) -> Cluster {
+fn with_replica(state: ReplicaState) -> Cluster {
     let mut cluster = alone();
     let boot = Some(cluster.view.hosts[&host_id(3)].session.as_ref().unwrap().value.boot_id);
-    let all = &mut copies(&mut cluster).copies;
+    let all = &mut copies(&mut cluster).replicas;
     all.insert(
         host_id(3),
-        Copy {
+        Replica {
             state,
             boot,
             ..all[&host_id(1)]
@@ -65,7 +66,7 @@ fn moved_to(cluster: &Cluster) -> Option<HostId> {
 
 fn hosts_after_plan(cluster: &Cluster) -> Vec<HostId> {
     let mut planned = after(cluster, &plan_of(cluster));
-    copies(&mut planned).copies.keys().copied().collect()
+    copies(&mut planned).replicas.keys().copied().collect()
 }
 
 #[test]
@@ -80,7 +81,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
                 fields.facts.pools = vec![pool.clone()];
                 fields.facts.pool_places = [(
                     pool,
-                    PoolPlace {
+                    PoolInfo {
                         directory,
                         free_mb,
                         size_mb,
@@ -91,7 +92,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
             });
         }
         let record = alone().view.vms[&vm_id(1)].record.clone().unwrap().value;
-        let spec = record.spec().edit(|fields| fields.copies = 1).unwrap();
+        let spec = record.spec().edit(|fields| fields.replicas = 1).unwrap();
         crate::failover::ha::with_replica(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
     };
     assert!(gets([8, 8, 0], 3, |_| {}));
@@ -108,16 +109,19 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
 
 #[test]
 fn a_vm_moves_only_to_a_host_that_has_all_of_its_data() {
-    assert_eq!(moved_to(&with_replica(CopyState::In)), None);
-    assert_eq!(moved_to(&fenced(with_replica(CopyState::In), 1)), Some(host_id(3)));
-    for state in [CopyState::Out, CopyState::Copying, CopyState::Spared] {
+    assert_eq!(moved_to(&with_replica(ReplicaState::InSync)), None);
+    assert_eq!(
+        moved_to(&fenced(with_replica(ReplicaState::InSync), 1)),
+        Some(host_id(3))
+    );
+    for state in [ReplicaState::OutOfSync, ReplicaState::Syncing, ReplicaState::Diverged] {
         assert_eq!(moved_to(&fenced(with_replica(state), 1)), None, "{state:?}");
     }
 }
 
 #[test]
 fn a_vm_that_was_not_leased_may_still_run_on_its_fenced_host() {
-    let unleased = with_replica(CopyState::In).says(1, ObservedState::Running);
+    let unleased = with_replica(ReplicaState::InSync).says(1, ObservedState::Running);
     assert!(!unleased.view.vms[&vm_id(1)].is_leased());
     assert_eq!(moved_to(&fenced(unleased, 1)), None);
 }
@@ -128,14 +132,14 @@ fn a_host_that_has_rebooted_gives_way_to_one_that_has_not() {
         let spec = record.spec().edit(|fields| fields.ha = HaPolicy::Off).unwrap();
         record.with_spec(spec).unwrap()
     };
-    let cluster = with_replica(CopyState::In).change(1, stays);
+    let cluster = with_replica(ReplicaState::InSync).change(1, stays);
     assert_eq!(moved_to(&cluster.clone().booted(1)), Some(host_id(3)));
     assert_eq!(moved_to(&cluster.booted(1).booted(3)), None);
 }
 
 #[test]
 fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
-    let cluster = with_replica(CopyState::In).mode(3, HostMode::Draining).booted(1);
+    let cluster = with_replica(ReplicaState::InSync).mode(3, HostMode::Draining).booted(1);
     let decisions = after(&cluster, &plan_of(&cluster)).view.decisions;
     let says = |text: &str| text.contains("might have lost disk writes") && text.contains("h3: ");
     assert!(
@@ -146,7 +150,7 @@ fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
 
 #[test]
 fn a_replica_that_has_rebooted_waits_some_minutes_for_a_better_copy() {
-    let cluster = fenced(with_replica(CopyState::In).booted(3), 1);
+    let cluster = fenced(with_replica(ReplicaState::InSync).booted(3), 1);
     assert_eq!(moved_to(&cluster.clone().silent(1, COLD_START_AFTER_MS - 1)), None);
     assert_eq!(moved_to(&cluster.silent(1, COLD_START_AFTER_MS)), Some(host_id(3)));
 }
@@ -155,10 +159,10 @@ fn a_replica_that_has_rebooted_waits_some_minutes_for_a_better_copy() {
 fn a_replica_is_added_and_replaced_if_its_host_is_drained_removed_or_away_for_long() {
     let hosts = |numbers: &[u32]| numbers.iter().map(|number| host_id(*number)).collect::<Vec<_>>();
     assert_eq!(hosts_after_plan(&alone()), hosts(&[1, 2]));
-    let away = |ms| fenced(with_replica(CopyState::Out), 3).silent(3, ms);
+    let away = |ms| fenced(with_replica(ReplicaState::OutOfSync), 3).silent(3, ms);
     assert_eq!(hosts_after_plan(&away(60_000)), hosts(&[1, 3]));
     assert_eq!(hosts_after_plan(&away(600_000)), hosts(&[1, 2, 3]));
-    let drained = with_replica(CopyState::In).mode(3, HostMode::Draining);
+    let drained = with_replica(ReplicaState::InSync).mode(3, HostMode::Draining);
     assert_eq!(hosts_after_plan(&drained), hosts(&[1, 2, 3]));
     assert_eq!(hosts_after_plan(&away(0).without_host(3)), hosts(&[1]));
 }
@@ -166,9 +170,9 @@ fn a_replica_is_added_and_replaced_if_its_host_is_drained_removed_or_away_for_lo
 #[test]
 fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
     for (state, is_problem) in [
-        (CopyState::In, false),
-        (CopyState::Copying, true),
-        (CopyState::Out, true),
+        (ReplicaState::InSync, false),
+        (ReplicaState::Syncing, true),
+        (ReplicaState::OutOfSync, true),
     ] {
         let cluster = with_replica(state);
         let found = crate::alerts::problems(&cluster.view, &cluster.heard, &[].into(), &[].into(), 0);
@@ -182,17 +186,20 @@ fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
 
 #[test]
 fn a_vm_counts_as_protected_only_with_a_replica_in_sync() {
-    let fate = |cluster: &Cluster, lost| after_loss(&cluster.view, &cluster.heard, host_id(lost), 3);
-    let protected = with_replica(CopyState::In);
-    assert_eq!(fate(&protected, 1), [(vm_id(1), Fate::StartsOn(host_id(3)))]);
+    let fate = |cluster: &Cluster, lost| simulate_failure(&cluster.view, &cluster.heard, host_id(lost), 3);
+    let protected = with_replica(ReplicaState::InSync);
+    assert_eq!(fate(&protected, 1), [(vm_id(1), FailoverOutcome::StartsOn(host_id(3)))]);
     assert_eq!(fate(&protected, 2), []);
-    assert_eq!(fate(&protected, 3), [(vm_id(1), Fate::LosesReplica)]);
-    assert_eq!(unprotected(&protected.view, 3), []);
-    for (state, is_leased) in [(CopyState::Copying, true), (CopyState::Out, false)] {
+    assert_eq!(fate(&protected, 3), [(vm_id(1), FailoverOutcome::LosesReplica)]);
+    assert_eq!(unprotected_vms(&protected.view, 3), []);
+    for (state, is_leased) in [(ReplicaState::Syncing, true), (ReplicaState::OutOfSync, false)] {
         let cluster = with_replica(state);
         let record = &cluster.view.vms[&vm_id(1)].record.as_ref().unwrap().value;
-        assert_eq!(leasing(&cluster.view, host_id(1), record, 3).is_leased(), is_leased);
-        assert!(matches!(fate(&cluster, 1)[..], [(_, Fate::Waits(_))]));
-        assert_eq!(unprotected(&cluster.view, 3).len(), 1);
+        assert_eq!(
+            decide_lease(&cluster.view, host_id(1), record, 3).is_leased(),
+            is_leased
+        );
+        assert!(matches!(fate(&cluster, 1)[..], [(_, FailoverOutcome::Waits(_))]));
+        assert_eq!(unprotected_vms(&cluster.view, 3).len(), 1);
     }
 }

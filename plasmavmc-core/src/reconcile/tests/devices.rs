@@ -53,7 +53,7 @@ fn has_it(bench: Bench) -> Bench {
 }
 
 fn condition(bench: &Bench) -> Option<String> {
-    condition_named(bench, NEXT_START)
+    condition_named(bench, RESTART_REQUIRED)
 }
 
 fn condition_named(bench: &Bench, name: &str) -> Option<String> {
@@ -92,14 +92,14 @@ fn what_waits_for_the_next_start_is_told() {
 #[test]
 fn what_did_not_work_is_told_and_tried_again_with_the_next_change() {
     let refuse = |number| {
-        move |local: &mut Local| {
+        move |local: &mut LocalVmState| {
             let generation = plasmavmc_types::Generation::from_raw(number);
-            let unchanged = |change| Unchanged {
+            let unchanged = |change| FailedDeviceChange {
                 change,
-                why: "disk data was not added".to_owned(),
+                reason: "disk data was not added".to_owned(),
                 is_retried: false,
             };
-            local.unchanged = Some((generation, vec![unchanged(DeviceChange::AddDisk(name("data")))]));
+            local.failed_changes = Some((generation, vec![unchanged(DeviceChange::AddDisk(name("data")))]));
         }
     };
     let wanted = wants(running(), |fields| fields.disks.push(disk("data")));
@@ -121,12 +121,12 @@ fn a_disk_that_the_guest_keeps_is_told_apart_from_what_waits_for_the_next_start(
         fields.memory_mb = 2048;
     });
     let kept = removed.local(|local| {
-        let unchanged = Unchanged {
+        let unchanged = FailedDeviceChange {
             change: DeviceChange::RemoveDisk(name("data")),
-            why: "the guest did not release disk data".to_owned(),
+            reason: "the guest did not release disk data".to_owned(),
             is_retried: false,
         };
-        local.unchanged = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
+        local.failed_changes = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
     });
     let told = kept.written("report running");
     assert_eq!(condition(&told).unwrap(), "restart to apply: memory_mb");

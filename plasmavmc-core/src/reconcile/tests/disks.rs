@@ -57,10 +57,12 @@ fn the_volumes_of_a_deleted_vm_are_removed_once_nothing_of_it_runs() {
         fields.process = Some(process());
         fields.volumes = [volume("root")].into();
     });
-    let runs = Bench::of(runs).seen(Observed::Running);
+    let runs = Bench::of(runs).seen(MachinePhase::Running);
     let deleted = runs.clone().cluster(|cluster| cluster.deleted(1));
     deleted.check("kill deleted");
-    let gone = deleted.seen(Observed::Gone(Exit::Killed)).written("report stopped");
+    let gone = deleted
+        .seen(MachinePhase::Exited(QemuExit::Killed))
+        .written("report stopped");
     gone.check("clear");
     let over = gone.local(|local| local.machine = None);
     over.check("remove disks");
@@ -74,7 +76,7 @@ fn the_volumes_of_a_deleted_vm_are_removed_once_nothing_of_it_runs() {
         .clone()
         .cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Delete));
     let waits = waits
-        .local(|local| local.launch_failed = Some(failure))
+        .local(|local| local.launch_failure = Some(failure))
         .written("report");
     let step = &waits.view().operations[&operation_id(1)].value.step;
     assert!(step.ends_with("not deleted yet: pool nas is not there"), "{step}");
@@ -100,7 +102,7 @@ fn a_vm_whose_volumes_are_not_found_waits_and_tries_again() {
     };
     let waits = Bench::of(with_a_disk())
         .written("claim starting")
-        .local(|local| local.launch_failed = Some(failure))
+        .local(|local| local.launch_failure = Some(failure))
         .written("report starting");
     assert!(waits.has_condition(NO_DISKS));
     waits.check("retry in 5000 ms");

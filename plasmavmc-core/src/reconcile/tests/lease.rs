@@ -14,7 +14,7 @@ impl Bench {
     }
 
     /// A leased VM of attempt 1 in this state, as it is stored and as it is seen.
-    fn leased(stored: ObservedState, seen: Observed) -> Self {
+    fn leased(stored: ObservedState, seen: MachinePhase) -> Self {
         let cluster = Cluster::of_hosts(3).with_vm(1).placed(1, 1).says_of(1, |fields| {
             fields.leased = true;
             fields.process = Some(process());
@@ -46,14 +46,14 @@ fn nothing_leased_is_started_without_a_lease() {
     claimed.check("retry in 250 ms");
     claimed.clone().lease(1000).check("retry in 250 ms");
     claimed.lease(1001).check("launch");
-    let prepared = Bench::leased(ObservedState::Starting, Observed::Prepared);
+    let prepared = Bench::leased(ObservedState::Starting, MachinePhase::Prepared);
     prepared.clone().lease(1000).check("retry in 250 ms");
     prepared.lease(1001).check("cont");
 }
 
 #[test]
 fn what_is_leased_is_frozen_in_time_whatever_else_there_is() {
-    let running = || Bench::leased(ObservedState::Running, Observed::Running);
+    let running = || Bench::leased(ObservedState::Running, MachinePhase::Running);
     running().lease(301).check("nothing");
     running().lease(300).check("freeze");
     running()
@@ -62,7 +62,7 @@ fn what_is_leased_is_frozen_in_time_whatever_else_there_is() {
         .check("freeze");
     running()
         .lease(0)
-        .local(|local| local.doing = Some(Doing::Cont))
+        .local(|local| local.activity = Some(MachineActivity::Cont))
         .check("freeze");
     running()
         .lease(0)
@@ -73,7 +73,7 @@ fn what_is_leased_is_frozen_in_time_whatever_else_there_is() {
     lost.check("freeze");
     let freezing = running()
         .lease(0)
-        .local(|local| local.holding = Some(Holding::Freezing));
+        .local(|local| local.lease_activity = Some(LeaseActivity::Freezing));
     freezing.check("nothing");
     let free = running()
         .lease(0)
@@ -83,11 +83,11 @@ fn what_is_leased_is_frozen_in_time_whatever_else_there_is() {
 
 #[test]
 fn a_frozen_vm_is_thawed_only_where_it_is_still_this_hosts() {
-    let frozen = || Bench::leased(ObservedState::Running, Observed::Frozen);
+    let frozen = || Bench::leased(ObservedState::Running, MachinePhase::Frozen);
     frozen().check("thaw");
     frozen().lease(1000).check("report frozen");
     frozen()
-        .local(|local| local.holding = Some(Holding::Thawing))
+        .local(|local| local.lease_activity = Some(LeaseActivity::Thawing))
         .check("report frozen");
     frozen()
         .cluster(|cluster| cluster.placed(1, 2))
@@ -109,7 +109,7 @@ fn a_frozen_vm_is_thawed_only_where_it_is_still_this_hosts() {
 #[test]
 fn an_order_at_a_frozen_vm_waits_and_a_forced_one_does_not() {
     let ordered = |kind| {
-        Bench::leased(ObservedState::Frozen, Observed::Frozen)
+        Bench::leased(ObservedState::Frozen, MachinePhase::Frozen)
             .lease(0)
             .cluster(|cluster| cluster.with_operation(1, 1, kind))
     };
@@ -127,7 +127,7 @@ fn is_stored_as_leased(bench: &Bench) -> bool {
 /// The guard has done what it was asked to do.
 fn held(bench: Bench, leased: bool) -> Bench {
     bench.local(|local| {
-        local.lease_unsure = false;
+        local.lease_unconfirmed = false;
         local.machine.as_mut().unwrap().leased = leased;
     })
 }
@@ -136,7 +136,7 @@ fn held(bench: Bench, leased: bool) -> Bench {
 fn young() -> Bench {
     let cluster = Cluster::of_hosts(3).with_vm(1).placed(1, 1);
     Bench::of(cluster.says(1, ObservedState::Running))
-        .seen(Observed::Running)
+        .seen(MachinePhase::Running)
         .lease(3000)
 }
 
@@ -149,7 +149,7 @@ fn what_runs_is_held_by_the_guard_before_it_is_stored_as_leased() {
     leased.check("nothing");
     // It is unknown whether the guard enforces the lease.
     held(young(), true)
-        .local(|local| local.lease_unsure = true)
+        .local(|local| local.lease_unconfirmed = true)
         .check("hold");
     let mut two = young();
     two.lease.voters = 2;
@@ -158,7 +158,7 @@ fn what_runs_is_held_by_the_guard_before_it_is_stored_as_leased() {
 
 #[test]
 fn what_can_no_longer_be_moved_is_stored_so_before_the_guard_lets_go_of_it() {
-    let running = || Bench::leased(ObservedState::Running, Observed::Running);
+    let running = || Bench::leased(ObservedState::Running, MachinePhase::Running);
     let two_voters = |mut bench: Bench| {
         bench.lease.voters = 2;
         bench
@@ -169,7 +169,7 @@ fn what_can_no_longer_be_moved_is_stored_so_before_the_guard_lets_go_of_it() {
     held(stored.clone(), false).check("nothing");
     // A transaction that stores the VM as leased may still be committed: a later status must come before it.
     let revision = stored.view().revision_of(&Key::Status(vm_id(1)));
-    let unsettled = stored.local(|local| local.unsettled_status = revision);
+    let unsettled = stored.local(|local| local.in_doubt_revision = revision);
     unsettled.written("report running").check("let go");
     // A pool that is missing for a moment changes nothing.
     let away = running().cluster(|cluster| {

@@ -1,6 +1,6 @@
 //! A host that is about to be switched off.
 
-use plasmavmc_types::{Leaving, OperationKind, PauseCause};
+use plasmavmc_types::{DeparturePolicy, OperationKind, PauseCause};
 
 use super::*;
 
@@ -8,7 +8,7 @@ const UNTIL_MS: u64 = NOW_MS + 60_000;
 
 impl Bench {
     fn departing(self) -> Self {
-        self.cluster(|cluster| cluster.departing(1, Leaving::Move, UNTIL_MS))
+        self.cluster(|cluster| cluster.departing(1, DeparturePolicy::Move, UNTIL_MS))
     }
 }
 
@@ -17,7 +17,7 @@ fn what_runs_is_asked_to_power_off_and_stays_wanted_on() {
     let running = Bench::running().departing();
     assert_eq!(
         running.step(),
-        Some(HostAction::Leave {
+        Some(HostAction::StopForShutdown {
             vm: vm_id(1),
             attempt: attempt(1),
             until_ms: UNTIL_MS
@@ -25,11 +25,19 @@ fn what_runs_is_asked_to_power_off_and_stays_wanted_on() {
     );
     running
         .clone()
-        .local(|local| local.doing = Some(Doing::Leave))
+        .local(|local| local.activity = Some(MachineActivity::StopForShutdown))
         .check("nothing");
-    for how in [Exit::Stopped, Exit::GuestPoweredOff, Exit::Killed, Exit::Signal(11)] {
-        let gone = running.clone().seen(Observed::Gone(how)).written("report stopped");
-        assert_eq!(gone.power(), PowerWanted::On, "{how:?}");
+    for how in [
+        QemuExit::Stopped,
+        QemuExit::GuestPoweredOff,
+        QemuExit::Killed,
+        QemuExit::Signal(11),
+    ] {
+        let gone = running
+            .clone()
+            .seen(MachinePhase::Exited(how))
+            .written("report stopped");
+        assert_eq!(gone.power(), DesiredPower::On, "{how:?}");
         gone.check("clear");
         gone.local(|local| local.machine = None).check("nothing");
     }
@@ -41,22 +49,26 @@ fn what_cannot_power_off_has_its_plug_pulled() {
     let departing = |observed| Bench::running().seen(observed).departing();
     // (observed state, next step)
     let table = [
-        (Observed::Running, "leave"),
-        (Observed::Prepared, "kill not wanted"),
-        (Observed::Paused(PauseCause::IoError), "kill host departs"),
+        (MachinePhase::Running, "leave"),
+        (MachinePhase::Prepared, "kill not wanted"),
+        (MachinePhase::Paused(PauseCause::IoError), "kill host departs"),
     ];
     for (observed, step) in table {
         departing(observed).check(step);
     }
     // These may still recover, as long as there is time.
-    for observed in [Observed::Frozen, Observed::Unreachable, Observed::PoweredOff] {
+    for observed in [
+        MachinePhase::Frozen,
+        MachinePhase::Unreachable,
+        MachinePhase::PoweredOff,
+    ] {
         let is_killed = |at_ms| {
             let step = departing(observed).at(at_ms).step();
             word(step.as_ref()) == "kill host departs"
         };
         assert!(!is_killed(UNTIL_MS - 1) && is_killed(UNTIL_MS), "{observed:?}");
     }
-    let hangs = departing(Observed::Running).local(|local| local.doing = Some(Doing::Leave));
+    let hangs = departing(MachinePhase::Running).local(|local| local.activity = Some(MachineActivity::StopForShutdown));
     hangs.clone().at(UNTIL_MS - 1).check("nothing");
     hangs.at(UNTIL_MS).check("kill host departs");
 }
@@ -97,19 +109,19 @@ fn an_order_that_was_taken_is_carried_out_first() {
         .departing();
     restarted.check("ask and stop");
     let gone = restarted
-        .seen(Observed::Gone(Exit::Stopped))
+        .seen(MachinePhase::Exited(QemuExit::Stopped))
         .written("report stopped")
         .written("fail");
     assert_eq!(
         (gone.operation(1).as_str(), gone.power()),
-        ("HOST_DEPARTS", PowerWanted::On)
+        ("HOST_DEPARTS", DesiredPower::On)
     );
 }
 
 #[test]
 fn a_host_that_was_not_shut_down_after_all_looks_at_its_vms_again_and_starts_them() {
     let departure = crate::reconcile::UnstoredDeparture { until_ms: UNTIL_MS };
-    let here = |now_ms| Bench::placed().at(now_ms).here().departing(departure);
+    let here = |now_ms| Bench::placed().at(now_ms).here().with_departure(departure);
     assert_eq!(here(NOW_MS).departure_due_ms, Some(UNTIL_MS));
     let lapses_at_ms = here(UNTIL_MS).departure_due_ms.unwrap();
     assert!(reconcile(&here(lapses_at_ms - 1)).is_empty());

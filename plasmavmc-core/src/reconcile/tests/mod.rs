@@ -8,14 +8,16 @@ mod orders;
 mod room;
 mod starting;
 
-use plasmavmc_types::{AgentHealth, Exit, GuestFacts, HostId, ObservedState, OperationState, PowerWanted};
+use plasmavmc_types::{AgentHealth, DesiredPower, HostId, ObservedState, OperationState, QemuExit, ReportedGuestInfo};
 
 use super::*;
 use crate::samples::{Cluster, NOW_MS, attempt, host_id, process, vm_id};
 use crate::stored::{Entry, Key};
 use crate::view::ClusterView;
 use crate::vms::conditions;
-use crate::vms::conditions::{CRASHED, DISK_FULL, LEFT_ALONE, NEXT_START, NO_DISKS, NO_ROOM, NOT_REMOVED, WAITING};
+use crate::vms::conditions::{
+    CRASHED, DISK_FULL, NO_DISKS, NO_SPACE, NOT_ADOPTED, NOT_REMOVED, RESTART_REQUIRED, WAITING,
+};
 
 /// The attempt that a claim gets.
 const NEW: u32 = 99;
@@ -23,7 +25,7 @@ const NEW: u32 = 99;
 #[derive(Debug, Clone)]
 struct Bench {
     cluster: Cluster,
-    local: Local,
+    local: LocalVmState,
     now_ms: u64,
     is_session_lost: bool,
     lease: OwnLease,
@@ -43,13 +45,13 @@ impl Bench {
                 .placed(1, 1)
                 .says(1, ObservedState::Running),
         )
-        .seen(Observed::Running)
+        .seen(MachinePhase::Running)
     }
 
     fn of(cluster: Cluster) -> Self {
         Self {
             cluster,
-            local: Local::empty(attempt(NEW)),
+            local: LocalVmState::empty(attempt(NEW)),
             now_ms: NOW_MS,
             is_session_lost: false,
             lease: OwnLease::default(),
@@ -61,13 +63,13 @@ impl Bench {
         self
     }
 
-    fn local(mut self, change: impl FnOnce(&mut Local)) -> Self {
+    fn local(mut self, change: impl FnOnce(&mut LocalVmState)) -> Self {
         change(&mut self.local);
         self
     }
 
     /// A machine of attempt 1, which is the one that `says` claims.
-    fn seen(self, observed: Observed) -> Self {
+    fn seen(self, observed: MachinePhase) -> Self {
         self.local(|local| local.machine = Some(machine(1, observed)))
     }
 
@@ -76,7 +78,7 @@ impl Bench {
         self
     }
 
-    fn here(&self) -> Here {
+    fn here(&self) -> HostSnapshot {
         let stored = &self.cluster.view.hosts[&host_id(1)].session;
         let session = OwnSession {
             epoch: stored.as_ref().unwrap().value.epoch,
@@ -85,7 +87,7 @@ impl Bench {
         let session = (!self.is_session_lost).then_some(session);
         let local = [(vm_id(1), self.local.clone())].into();
         let own = (session, self.lease);
-        Here::collect(&self.cluster.view, host_id(1), own, self.now_ms, local, || attempt(NEW))
+        HostSnapshot::collect(&self.cluster.view, host_id(1), own, self.now_ms, local, || attempt(NEW))
     }
 
     fn step(&self) -> Option<HostAction> {
@@ -114,9 +116,9 @@ impl Bench {
         };
         let revision = self.cluster.view.revision + 1;
         assert!(write.change.apply_to(&mut self.cluster.view, revision), "{write:#?}");
-        match write.why {
-            Why::Claim(attempt) => self.local.claimed = Some(attempt),
-            Why::TakeOrder(operation) => self.local.taken = Some(operation),
+        match write.kind {
+            WriteKind::Claim(attempt) => self.local.claimed_attempt = Some(attempt),
+            WriteKind::ClaimCommand(operation) => self.local.claimed_command = Some(operation),
             _ => {}
         }
         self
@@ -130,7 +132,7 @@ impl Bench {
         &self.view().vms[&vm_id(1)].status.as_ref().unwrap().value.state
     }
 
-    fn power(&self) -> PowerWanted {
+    fn power(&self) -> DesiredPower {
         self.view().vms[&vm_id(1)].record.as_ref().unwrap().value.power()
     }
 
@@ -151,19 +153,19 @@ impl Bench {
     }
 }
 
-fn machine(number: u32, observed: Observed) -> Machine {
-    let lives = !matches!(observed, Observed::Gone(_));
-    Machine {
+fn machine(number: u32, observed: MachinePhase) -> ObservedMachine {
+    let lives = !matches!(observed, MachinePhase::Exited(_));
+    ObservedMachine {
         attempt: attempt(number),
         observed,
         leased: false,
         process: lives.then(process),
         qemu: None,
         agent: AgentHealth::NotAsked,
-        guest: GuestFacts::default(),
+        guest: ReportedGuestInfo::default(),
         ready: None,
         conditions: Vec::new(),
-        last_words: String::new(),
+        log_tail: String::new(),
         spec: None,
     }
 }
@@ -172,7 +174,7 @@ fn machine(number: u32, observed: Observed) -> Machine {
 fn check_guards(view: &ClusterView, action: &HostAction) {
     let HostAction::Write(write) = action else { return };
     let change = &write.change;
-    assert_eq!(change.unguarded(), [], "{action:#?}");
+    assert_eq!(change.unguarded_keys(), [], "{action:#?}");
     assert!(change.holds_in(view), "{action:#?}");
     let needed = [
         Key::Session(host_id(1)),
@@ -195,46 +197,52 @@ fn word(action: Option<&HostAction>) -> String {
                 Entry::Status(_, status) => Some(status.state.vm_state().as_str()),
                 _ => None,
             });
-            let why = match write.why {
-                Why::Claim(_) => "claim",
-                Why::Report => "report",
-                Why::TakeOrder(_) => "take",
-                Why::FinishOrder(_) => "finish",
-                Why::FailOrder(_) => "fail",
-                Why::Settle => "settle",
-                Why::Migration => "migration",
-                Why::HandOver => "hand over",
+            let why = match write.kind {
+                WriteKind::Claim(_) => "claim",
+                WriteKind::Report => "report",
+                WriteKind::ClaimCommand(_) => "take",
+                WriteKind::FinishCommand(_) => "finish",
+                WriteKind::FailCommand(_) => "fail",
+                WriteKind::RestoreDesiredPower => "settle",
+                WriteKind::Migration => "migration",
+                WriteKind::CommitMigration => "hand over",
             };
             status.map_or(why.to_owned(), |status| format!("{why} {status}"))
         }
         HostAction::Launch { .. } => "launch".to_owned(),
-        HostAction::MakeDisks { .. } => "make disks".to_owned(),
+        HostAction::CreateDisks { .. } => "make disks".to_owned(),
         HostAction::ChangeDevice { change, .. } => format!("{change:?}"),
         HostAction::RemoveDisks { .. } => "remove disks".to_owned(),
         HostAction::Cont { .. } => "cont".to_owned(),
-        HostAction::Leave { .. } => "leave".to_owned(),
+        HostAction::StopForShutdown { .. } => "leave".to_owned(),
         HostAction::Pause { .. } => "pause".to_owned(),
-        HostAction::Receive { .. } => "receive".to_owned(),
-        HostAction::Send { .. } => "send".to_owned(),
-        HostAction::Arrive { .. } => "arrive".to_owned(),
-        HostAction::Stay { .. } => "stay".to_owned(),
+        HostAction::ReceiveMigration { .. } => "receive".to_owned(),
+        HostAction::SendMigration { .. } => "send".to_owned(),
+        HostAction::ResumeOnDestination { .. } => "arrive".to_owned(),
+        HostAction::ResumeOnSource { .. } => "stay".to_owned(),
         HostAction::Resume { .. } => "resume".to_owned(),
         HostAction::Freeze { .. } => "freeze".to_owned(),
         HostAction::Thaw { .. } => "thaw".to_owned(),
         HostAction::SetLease { leased, .. } => leased.map_or("let go", |_| "hold").to_owned(),
         HostAction::Kill { why, .. } => match why {
-            KillWhy::Superseded { .. } => "kill superseded".to_owned(),
-            KillWhy::Deleted => "kill deleted".to_owned(),
-            KillWhy::Ordered(_) => "kill ordered".to_owned(),
-            KillWhy::NotWanted => "kill not wanted".to_owned(),
-            KillWhy::HostDeparts => "kill host departs".to_owned(),
+            KillReason::Superseded { .. } => "kill superseded".to_owned(),
+            KillReason::Deleted => "kill deleted".to_owned(),
+            KillReason::Requested(_) => "kill ordered".to_owned(),
+            KillReason::StartCancelled => "kill not wanted".to_owned(),
+            KillReason::HostShutdown => "kill host departs".to_owned(),
         },
-        HostAction::Order(ordered) => match &ordered.order {
-            Order::Stop { gate: Gate::Ask, .. } => "ask and stop".to_owned(),
-            Order::Stop { gate: Gate::Passed, .. } => "stop".to_owned(),
+        HostAction::Command(ordered) => match &ordered.command {
+            LifecycleCommand::Stop {
+                agent_check: AgentCheck::Pending,
+                ..
+            } => "ask and stop".to_owned(),
+            LifecycleCommand::Stop {
+                agent_check: AgentCheck::Passed,
+                ..
+            } => "stop".to_owned(),
             other => format!("{other:?}").to_lowercase(),
         },
-        HostAction::Clear { .. } => "clear".to_owned(),
+        HostAction::CleanUp { .. } => "clear".to_owned(),
         HostAction::Retry { at_ms, .. } => format!("retry in {} ms", at_ms.saturating_sub(NOW_MS)),
     }
 }
@@ -245,15 +253,16 @@ fn a_machine_that_lost_its_vm_is_killed_with_the_proof() {
     elsewhere.check("kill superseded");
     let back = elsewhere.clone().cluster(|cluster| cluster.placed(1, 1));
     back.check("kill superseded");
-    back.seen(Observed::Gone(Exit::Killed)).check("clear");
+    back.seen(MachinePhase::Exited(QemuExit::Killed)).check("clear");
     let claimed_anew = Bench::running().cluster(|cluster| cluster.says_of(1, |fields| fields.attempt = attempt(5)));
     claimed_anew.check("kill superseded");
     Bench::running()
         .cluster(|cluster| cluster.deleted(1))
         .check("kill deleted");
-    let killing = |local: &mut Local| local.doing = Some(Doing::Kill);
+    let killing = |local: &mut LocalVmState| local.activity = Some(MachineActivity::Kill);
     elsewhere.clone().local(killing).check("nothing");
-    let ordering = |local: &mut Local| local.doing = Some(Doing::Order(crate::samples::operation_id(1)));
+    let ordering =
+        |local: &mut LocalVmState| local.activity = Some(MachineActivity::Command(crate::samples::operation_id(1)));
     elsewhere.local(ordering).check("kill superseded");
 }
 
@@ -273,14 +282,14 @@ fn what_is_missing_proves_nothing() {
     };
     for part in [Key::VmRecord(id), Key::Placement(id)] {
         forget(part.clone()).check("nothing");
-        forget(part).seen(Observed::Gone(Exit::Unseen)).check("clear");
+        forget(part).seen(MachinePhase::Exited(QemuExit::Unseen)).check("clear");
     }
     forget(Key::Status(id)).check("nothing");
 }
 
 #[test]
 fn an_old_view_is_not_decided_on() {
-    let stale = |local: &mut Local| local.seen_revision = 1000;
+    let stale = |local: &mut LocalVmState| local.seen_revision = 1000;
     Bench::placed().local(stale).check("nothing");
     Bench::running()
         .cluster(|cluster| cluster.placed(1, 2))
@@ -293,7 +302,7 @@ fn without_a_session_nothing_is_written_or_started() {
     for bench in [
         Bench::placed(),
         Bench::running(),
-        Bench::running().seen(Observed::Gone(Exit::Signal(9))),
+        Bench::running().seen(MachinePhase::Exited(QemuExit::Signal(9))),
     ] {
         let mut bench = bench;
         bench.is_session_lost = true;
@@ -310,7 +319,7 @@ fn without_a_session_nothing_is_written_or_started() {
     session.as_mut().unwrap().value = session.as_ref().unwrap().value.fenced();
     fenced
         .clone()
-        .seen(Observed::Paused(plasmavmc_types::PauseCause::Asked))
+        .seen(MachinePhase::Paused(plasmavmc_types::PauseCause::Requested))
         .check("nothing");
     fenced.is_session_lost = true;
     fenced.cluster(|cluster| cluster.placed(1, 2)).check("kill superseded");
@@ -318,13 +327,13 @@ fn without_a_session_nothing_is_written_or_started() {
 
 #[test]
 fn one_thing_at_a_time() {
-    let writing = |local: &mut Local| local.is_writing = true;
+    let writing = |local: &mut LocalVmState| local.is_writing = true;
     Bench::placed().local(writing).check("nothing");
-    let launching = |local: &mut Local| local.doing = Some(Doing::Launch);
+    let launching = |local: &mut LocalVmState| local.activity = Some(MachineActivity::Launch);
     Bench::placed().local(launching).check("nothing");
-    let claimed = |local: &mut Local| {
-        local.claimed = Some(attempt(1));
-        local.doing = Some(Doing::Launch);
+    let claimed = |local: &mut LocalVmState| {
+        local.claimed_attempt = Some(attempt(1));
+        local.activity = Some(MachineActivity::Launch);
     };
     let bench = Bench::of(
         Cluster::of_hosts(1)
@@ -333,16 +342,18 @@ fn one_thing_at_a_time() {
             .says(1, ObservedState::Starting),
     );
     bench.clone().local(claimed).check("nothing");
-    bench.local(|local| local.claimed = Some(attempt(1))).check("launch");
+    bench
+        .local(|local| local.claimed_attempt = Some(attempt(1)))
+        .check("launch");
 }
 
 #[test]
 fn what_nobody_could_take_over_is_shown_and_left_alone() {
-    let left = |local: &mut Local| local.left_alone = Some("its directory is locked".to_owned());
+    let left = |local: &mut LocalVmState| local.adoption_failure = Some("its directory is locked".to_owned());
     Bench::placed().local(left).check("nothing");
     let written = Bench::of(Bench::running().cluster)
         .local(left)
         .written("report running");
-    assert!(written.has_condition(LEFT_ALONE));
+    assert!(written.has_condition(NOT_ADOPTED));
     written.check("nothing");
 }

@@ -20,7 +20,7 @@ impl Bench {
     }
 
     fn doing(self) -> Self {
-        self.local(|local| local.doing = Some(Doing::Order(operation_id(1))))
+        self.local(|local| local.activity = Some(MachineActivity::Command(operation_id(1))))
     }
 
     fn ended(self, result: Result<(), &str>) -> Self {
@@ -30,8 +30,8 @@ impl Bench {
         };
         let result = result.map_err(|reason| code.error(reason, "it did not work"));
         self.local(|local| {
-            local.doing = None;
-            local.outcome = Some(Outcome {
+            local.activity = None;
+            local.outcome = Some(CommandOutcome {
                 operation: operation_id(1),
                 result,
             });
@@ -40,23 +40,24 @@ impl Bench {
 
     /// Commits the transaction of a graceful order once the agent has answered.
     fn passed(mut self) -> Self {
-        let Some(HostAction::Order(ordered)) = self.step() else {
+        let Some(HostAction::Command(ordered)) = self.step() else {
             panic!("no order");
         };
-        let Order::Stop {
+        let LifecycleCommand::Stop {
             passed: Some(change), ..
-        } = &ordered.order
+        } = &ordered.command
         else {
             panic!("{ordered:#?}");
         };
-        assert_eq!(change.unguarded(), []);
+        assert_eq!(change.unguarded_keys(), []);
         let revision = self.cluster.view.revision + 1;
         assert!(change.apply_to(&mut self.cluster.view, revision));
         self.doing()
     }
 
-    fn gone(self, how: Exit) -> Self {
-        self.local(|local| local.doing = None).seen(Observed::Gone(how))
+    fn gone(self, how: QemuExit) -> Self {
+        self.local(|local| local.activity = None)
+            .seen(MachinePhase::Exited(how))
     }
 
     fn cleared(self) -> Self {
@@ -80,20 +81,20 @@ fn agentless(cluster: Cluster) -> Cluster {
 #[test]
 fn a_graceful_stop_goes_through_its_gate() {
     let taken = Bench::running().ordered(STOP).written("take");
-    assert_eq!(taken.power(), PowerWanted::On);
+    assert_eq!(taken.power(), DesiredPower::On);
     taken.check("ask and stop");
     let passed = taken.clone().passed();
-    assert_eq!(passed.power(), PowerWanted::Off);
+    assert_eq!(passed.power(), DesiredPower::Off);
     passed.check("nothing");
-    let stopping = passed.seen(Observed::Stopping).written("report stopping");
-    let over = stopping.gone(Exit::Stopped).written("report stopped");
-    assert_eq!((over.operation(1).as_str(), over.power()), ("done", PowerWanted::Off));
+    let stopping = passed.seen(MachinePhase::Stopping).written("report stopping");
+    let over = stopping.gone(QemuExit::Stopped).written("report stopped");
+    assert_eq!((over.operation(1).as_str(), over.power()), ("done", DesiredPower::Off));
     over.cleared().check("nothing");
 
     let silent = taken.ended(Err("AGENT_SILENT")).written("fail");
     assert_eq!(
         (silent.operation(1).as_str(), silent.power()),
-        ("AGENT_SILENT", PowerWanted::On)
+        ("AGENT_SILENT", DesiredPower::On)
     );
     silent.check("nothing");
 }
@@ -108,14 +109,14 @@ fn a_graceful_stop_that_hangs_changes_nothing() {
     let failed = hung.written("fail");
     assert_eq!(
         (failed.operation(1).as_str(), failed.power()),
-        ("GUEST_DID_NOT_POWER_OFF", PowerWanted::On)
+        ("GUEST_DID_NOT_POWER_OFF", DesiredPower::On)
     );
     // It powers off after all, as it was asked to.
     let late = failed
         .local(|local| local.outcome = None)
-        .gone(Exit::Stopped)
+        .gone(QemuExit::Stopped)
         .written("report stopped");
-    assert_eq!(late.power(), PowerWanted::Off);
+    assert_eq!(late.power(), DesiredPower::Off);
 }
 
 #[test]
@@ -127,7 +128,7 @@ fn a_stop_goes_on_under_the_next_server() {
     after.at(NOW_MS + 60_000).written("fail");
     let gone = before
         .cluster(|cluster| cluster.off(1))
-        .gone(Exit::Unseen)
+        .gone(QemuExit::Unseen)
         .written("report stopped");
     assert_eq!(gone.operation(1), "done");
 }
@@ -135,16 +136,16 @@ fn a_stop_goes_on_under_the_next_server() {
 #[test]
 fn a_stop_given_up_while_no_server_was_here_leaves_it_on() {
     let settled = Bench::running().cluster(|cluster| cluster.off(1)).written("settle");
-    assert_eq!(settled.power(), PowerWanted::On);
+    assert_eq!(settled.power(), DesiredPower::On);
     settled.check("nothing");
 }
 
 #[test]
 fn pulling_the_plug_overtakes_what_is_under_way() {
     let pulled = Bench::running().ordered(PULL).written("take");
-    assert_eq!(pulled.power(), PowerWanted::Off);
+    assert_eq!(pulled.power(), DesiredPower::Off);
     pulled.check("kill ordered");
-    let over = pulled.gone(Exit::Killed).written("report stopped");
+    let over = pulled.gone(QemuExit::Killed).written("report stopped");
     assert_eq!(over.operation(1), "done");
 
     let rebooting = Bench::running().left(OperationKind::Reboot).doing();
@@ -152,7 +153,7 @@ fn pulling_the_plug_overtakes_what_is_under_way() {
         .cluster(|cluster| cluster.with_operation(2, 1, PULL))
         .written("take");
     pulled.check("kill ordered");
-    let over = pulled.gone(Exit::Killed).written("report stopped");
+    let over = pulled.gone(QemuExit::Killed).written("report stopped");
     assert_eq!(over.operation(2), "done");
     let failed = over.written("fail");
     assert_eq!(failed.operation(1), "OVERTAKEN");
@@ -162,13 +163,13 @@ fn pulling_the_plug_overtakes_what_is_under_way() {
 #[test]
 fn stopping_what_has_no_process_is_done_at_once() {
     let crashed = Bench::running()
-        .gone(Exit::Signal(9))
+        .gone(QemuExit::Signal(9))
         .written("report starting")
         .cleared();
     let stopped = crashed.ordered(STOP).written("finish");
     assert_eq!(
         (stopped.operation(1).as_str(), stopped.power()),
-        ("done", PowerWanted::Off)
+        ("done", DesiredPower::Off)
     );
     stopped.written("report stopped").check("nothing");
     Bench::placed()
@@ -183,7 +184,7 @@ fn stopping_what_has_no_process_is_done_at_once() {
             .says(1, ObservedState::Starting),
     )
     .ordered(STOP)
-    .local(|local| local.doing = Some(Doing::Launch));
+    .local(|local| local.activity = Some(MachineActivity::Launch));
     launching.check("nothing");
     launching.ordered(PULL).check("take");
 }
@@ -193,14 +194,14 @@ fn a_restart_stops_and_starts_and_waits_for_the_agent() {
     let taken = Bench::running().ordered(RESTART).written("take running");
     taken.check("ask and stop");
     let going = taken.passed();
-    assert_eq!(going.power(), PowerWanted::On);
-    let stopped = going.gone(Exit::Stopped).written("report stopped");
+    assert_eq!(going.power(), DesiredPower::On);
+    let stopped = going.gone(QemuExit::Stopped).written("report stopped");
     assert_eq!(stopped.operation(1), "running");
     let claimed = stopped.cleared().written("claim starting");
     claimed.check("launch");
     let runs = claimed.local(|local| {
-        local.claimed = None;
-        local.machine = Some(machine(NEW, Observed::Running));
+        local.claimed_attempt = None;
+        local.machine = Some(machine(NEW, MachinePhase::Running));
     });
     let told = runs.written("report running").written("report");
     told.check("nothing");
@@ -222,7 +223,7 @@ fn a_restart_stops_and_starts_and_waits_for_the_agent() {
     let late = told.at(NOW_MS + 60_000).written("fail");
     assert_eq!(
         (late.operation(1).as_str(), late.power()),
-        ("AGENT_SILENT", PowerWanted::On)
+        ("AGENT_SILENT", DesiredPower::On)
     );
 }
 
@@ -230,15 +231,15 @@ fn a_restart_stops_and_starts_and_waits_for_the_agent() {
 fn a_restart_goes_on_under_the_next_server_wherever_it_was() {
     let taken = Bench::running().ordered(RESTART).written("take running");
     let next = |bench: &Bench| Bench::of(bench.cluster.clone());
-    next(&taken).seen(Observed::Running).check("ask and stop");
+    next(&taken).seen(MachinePhase::Running).check("ask and stop");
     let going = taken.passed();
-    next(&going).seen(Observed::Running).check("stop");
+    next(&going).seen(MachinePhase::Running).check("stop");
     // The end of the process was not observed, but it was to be stopped anyway.
     let stopped = next(&going).written("report stopped");
     let claimed = next(&stopped).written("claim starting");
     let anew = next(&claimed).cluster(agentless).written("claim starting");
     anew.check("launch");
-    let runs = anew.local(|local| local.machine = Some(machine(NEW, Observed::Running)));
+    let runs = anew.local(|local| local.machine = Some(machine(NEW, MachinePhase::Running)));
     assert_eq!(runs.written("report running").written("finish").operation(1), "done");
 }
 
@@ -264,11 +265,11 @@ fn a_forced_restart_pulls_the_plug_once() {
         .written("take running");
     taken.check("kill ordered");
     let claimed = taken
-        .gone(Exit::Killed)
+        .gone(QemuExit::Killed)
         .written("report stopped")
         .cleared()
         .written("claim starting");
-    let runs = claimed.local(|local| local.machine = Some(machine(NEW, Observed::Running)));
+    let runs = claimed.local(|local| local.machine = Some(machine(NEW, MachinePhase::Running)));
     let told = runs.written("report running").written("finish");
     assert_eq!(told.operation(1), "done");
 }
@@ -279,20 +280,20 @@ fn a_guest_that_goes_down_after_its_restart_was_given_up_is_started_again() {
     let failed = going.ended(Err("GUEST_DID_NOT_POWER_OFF")).written("fail running");
     let late = failed
         .local(|local| local.outcome = None)
-        .gone(Exit::Stopped)
+        .gone(QemuExit::Stopped)
         .written("report stopped");
-    assert_eq!(late.power(), PowerWanted::On);
+    assert_eq!(late.power(), DesiredPower::On);
     late.cleared().check("claim starting");
 }
 
 #[test]
 fn a_guest_that_powered_off_while_no_server_was_here_gets_no_order_and_is_started_again() {
     let going = Bench::running().ordered(RESTART).written("take running").passed();
-    let next = Bench::of(going.cluster).seen(Observed::PoweredOff);
+    let next = Bench::of(going.cluster).seen(MachinePhase::PoweredOff);
     let ending = next.written("report stopping");
     ending.check("nothing");
-    let stopped = ending.gone(Exit::GuestPoweredOff).written("report stopped");
-    assert_eq!(stopped.power(), PowerWanted::On);
+    let stopped = ending.gone(QemuExit::GuestPoweredOff).written("report stopped");
+    assert_eq!(stopped.power(), DesiredPower::On);
     stopped.cleared().check("claim starting");
 }
 
@@ -312,7 +313,7 @@ fn a_guest_that_stayed_up_after_its_restart_was_given_up_may_be_powered_off_late
         if later.step().is_some() {
             later = later.written("report running");
         }
-        let off = later.gone(Exit::GuestPoweredOff).written("report stopped");
+        let off = later.gone(QemuExit::GuestPoweredOff).written("report stopped");
         assert_eq!(off.power(), expected, "{agent:?} after {after_ms} ms");
     };
     for agent in [
@@ -321,11 +322,11 @@ fn a_guest_that_stayed_up_after_its_restart_was_given_up_may_be_powered_off_late
         AgentHealth::NotAsked,
     ] {
         // The last answer may be from before the guest began to go down.
-        check(agent, 1000, PowerWanted::On);
-        check(agent, 60 * MINUTE_MS, PowerWanted::Off);
+        check(agent, 1000, DesiredPower::On);
+        check(agent, 60 * MINUTE_MS, DesiredPower::Off);
     }
-    check(AgentHealth::Responding, MINUTE_MS, PowerWanted::Off);
-    check(AgentHealth::NotResponding, 20 * MINUTE_MS, PowerWanted::On);
+    check(AgentHealth::Responding, MINUTE_MS, DesiredPower::Off);
+    check(AgentHealth::NotResponding, 20 * MINUTE_MS, DesiredPower::On);
 }
 
 #[test]
@@ -333,8 +334,8 @@ fn a_reboot_that_asked_nothing_leaves_no_mark() {
     let taken = Bench::running().ordered(OperationKind::Reboot).written("take running");
     let refused = taken.ended(Err("AGENT_SILENT")).written("fail");
     let forgotten = refused.local(|local| local.outcome = None).written("report running");
-    let off = forgotten.gone(Exit::GuestPoweredOff).written("report stopped");
-    assert_eq!(off.power(), PowerWanted::Off);
+    let off = forgotten.gone(QemuExit::GuestPoweredOff).written("report stopped");
+    assert_eq!(off.power(), DesiredPower::Off);
 }
 
 #[test]
@@ -343,16 +344,16 @@ fn a_reboot_is_not_repeated_by_the_next_server() {
     taken.check("reboot");
     let done = taken.clone().ended(Ok(())).written("finish running");
     assert_eq!(done.operation(1), "done");
-    let next = Bench::of(taken.cluster.clone()).seen(Observed::Running);
+    let next = Bench::of(taken.cluster.clone()).seen(MachinePhase::Running);
     // It may go down only now, and is started again then.
     next.check("nothing");
     let failed = next.at(NOW_MS + 30_000).written("fail");
     assert_eq!(failed.operation(1), "SERVER_RESTARTED");
     // Its guest powered off, and no server was there to start it again.
     let off = Bench::of(taken.cluster)
-        .gone(Exit::GuestPoweredOff)
+        .gone(QemuExit::GuestPoweredOff)
         .written("report stopped");
-    assert_eq!(off.power(), PowerWanted::On);
+    assert_eq!(off.power(), DesiredPower::On);
     off.cleared().check("claim starting");
 }
 
@@ -362,7 +363,7 @@ fn pauses_resumes_and_resets() {
     pausing.check("pause");
     let paused = pausing
         .ended(Ok(()))
-        .seen(Observed::Paused(PauseCause::Asked))
+        .seen(MachinePhase::Paused(PauseCause::Requested))
         .written("report paused");
     assert_eq!(paused.written("finish").operation(1), "done");
     // Orders that can be repeated are repeated.
@@ -370,7 +371,7 @@ fn pauses_resumes_and_resets() {
     Bench::running().left(OperationKind::Resume).check("finish");
     let lost = Bench::running().left(OperationKind::Reset).written("fail");
     assert_eq!(lost.operation(1), "SERVER_RESTARTED");
-    let own = |local: &mut Local| local.taken = Some(operation_id(1));
+    let own = |local: &mut LocalVmState| local.claimed_command = Some(operation_id(1));
     Bench::running().left(OperationKind::Reset).local(own).check("reset");
 }
 
@@ -390,14 +391,14 @@ fn what_makes_no_sense_here_is_refused_here_too() {
         "VM_NOT_RUNNING"
     );
     assert_eq!(stopped().ordered(STOP).written("finish").operation(1), "done");
-    let cause = PauseCause::Asked;
+    let cause = PauseCause::Requested;
     let paused = Bench::of(
         Cluster::of_hosts(1)
             .with_vm(1)
             .placed(1, 1)
             .says(1, ObservedState::Paused { cause }),
     )
-    .seen(Observed::Paused(cause));
+    .seen(MachinePhase::Paused(cause));
     assert_eq!(paused.clone().ordered(STOP).written("fail").operation(1), "VM_PAUSED");
     assert_eq!(
         paused.ordered(OperationKind::Pause).written("finish").operation(1),

@@ -3,20 +3,20 @@
 use plasmavmc_types::{Condition, Disk, DiskLocation, Epoch, OperationKind, PauseCause, ShortName};
 
 use super::*;
+use crate::disk_space::VmSpaceStatus;
 use crate::events;
-use crate::room::Room;
 use crate::stored::Changed;
 use crate::vms::visible;
 
-const ASKED: Observed = Observed::Paused(PauseCause::Asked);
-const HALTED: Observed = Observed::Paused(PauseCause::IoError);
+const ASKED: MachinePhase = MachinePhase::Paused(PauseCause::Requested);
+const HALTED: MachinePhase = MachinePhase::Paused(PauseCause::IoError);
 
-fn short(local: &mut Local) {
-    local.room = Room::Short("pool default has 9 MiB free and needs 20 MiB".to_owned());
+fn short(local: &mut LocalVmState) {
+    local.disk_space = VmSpaceStatus::Low("pool default has 9 MiB free and needs 20 MiB".to_owned());
 }
 
-fn enough(local: &mut Local) {
-    local.room = Room::Enough;
+fn enough(local: &mut LocalVmState) {
+    local.disk_space = VmSpaceStatus::Enough;
 }
 
 /// One of its writes failed because the disk is full.
@@ -33,7 +33,7 @@ fn halted(bench: Bench) -> Bench {
 fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
     Bench::running().local(enough).check("nothing");
     let marked = Bench::running().local(short).written("report running");
-    assert!(marked.has_condition(NO_ROOM));
+    assert!(marked.has_condition(NO_SPACE));
     marked.check("pause");
     // There was space again before it was paused.
     marked.clone().local(enough).written("report running").check("nothing");
@@ -41,7 +41,7 @@ fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
     paused.check("nothing");
     paused
         .clone()
-        .local(|local| local.room = Room::Unknown)
+        .local(|local| local.disk_space = VmSpaceStatus::Unknown)
         .check("nothing");
     let view = paused.view();
     let shown = visible::vm(view, &paused.cluster.heard, vm_id(1));
@@ -52,13 +52,13 @@ fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
         "{shown:?}"
     );
     let status = view.vms[&vm_id(1)].status.as_ref().map(|status| &status.value);
-    let event = events::of(view, Changed::Status(&vm_id(1), None, status)).unwrap();
+    let event = events::from_change(view, Changed::Status(&vm_id(1), None, status)).unwrap();
     assert!(event.text.contains("9 MiB free"), "{event:?}");
     // Also for a server that was started after the pause.
     let next = Bench::of(paused.cluster).seen(ASKED).local(enough);
     next.check("resume");
-    let runs = next.seen(Observed::Running).written("report running");
-    assert!(!runs.has_condition(NO_ROOM));
+    let runs = next.seen(MachinePhase::Running).written("report running");
+    assert!(!runs.has_condition(NO_SPACE));
     runs.check("nothing");
 }
 
@@ -90,7 +90,7 @@ fn what_a_client_pauses_stays_paused_and_what_it_resumes_needs_room() {
     let waits = waits.seen(ASKED).written("report paused");
     let asked = waits.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
     let asked = asked.written("finish paused").local(enough);
-    assert!(!asked.has_condition(NO_ROOM));
+    assert!(!asked.has_condition(NO_SPACE));
     asked.check("nothing");
     let resumed = asked.cluster(|cluster| cluster.with_operation(2, 1, OperationKind::Resume));
     resumed.clone().written("take");
@@ -104,9 +104,9 @@ fn a_freeze_does_not_undo_the_pause_of_a_client() {
     let asked = halted.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
     let asked = asked.written("finish paused").local(enough);
     let observe = |bench: Bench, observed| bench.local(|local| local.machine.as_mut().unwrap().observed = observed);
-    let frozen = observe(asked, Observed::Frozen).written("report frozen");
+    let frozen = observe(asked, MachinePhase::Frozen).written("report frozen");
     let thawed = observe(frozen, HALTED).written("report paused");
-    assert!(!thawed.has_condition(NO_ROOM));
+    assert!(!thawed.has_condition(NO_SPACE));
     thawed.check("nothing");
 }
 
@@ -138,9 +138,12 @@ fn it_is_not_started_without_room() {
 fn it_goes_on_to_power_off_when_its_host_does() {
     let waits = Bench::running().local(short).written("report running");
     let waits = waits.seen(ASKED).written("report paused");
-    let departs = |cluster: Cluster| cluster.departing(1, plasmavmc_types::Leaving::Stay, NOW_MS + 60_000);
+    let departs = |cluster: Cluster| cluster.departing(1, plasmavmc_types::DeparturePolicy::Stay, NOW_MS + 60_000);
     let leaves = waits.cluster(departs);
     leaves.check("resume");
     leaves.clone().at(NOW_MS + 60_000).check("kill host departs");
-    leaves.seen(Observed::Running).written("report running").check("leave");
+    leaves
+        .seen(MachinePhase::Running)
+        .written("report running")
+        .check("leave");
 }

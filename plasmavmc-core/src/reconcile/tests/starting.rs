@@ -1,6 +1,8 @@
 use std::num::NonZeroU16;
 
-use plasmavmc_types::{Dependency, DependencyReached, HostMode, OperationKind, PauseCause, ReadyWhen, RestartPolicy};
+use plasmavmc_types::{
+    Dependency, DependencyCondition, HostMode, OperationKind, PauseCause, ReadyCondition, RestartPolicy,
+};
 
 use super::*;
 
@@ -11,11 +13,11 @@ fn from_placed_to_running() {
         .written("claim starting");
     claimed.check("launch");
     let launched = claimed.local(|local| {
-        local.claimed = None;
-        local.machine = Some(machine(NEW, Observed::Prepared));
+        local.claimed_attempt = None;
+        local.machine = Some(machine(NEW, MachinePhase::Prepared));
     });
     launched.check("cont");
-    let runs = launched.local(|local| local.machine = Some(machine(NEW, Observed::Running)));
+    let runs = launched.local(|local| local.machine = Some(machine(NEW, MachinePhase::Running)));
     let told = runs.written("report running");
     told.check("nothing");
     assert_eq!(told.operation(1), "done");
@@ -45,10 +47,10 @@ fn what_is_not_wanted_on_is_never_started() {
     let claimed = |cluster: Cluster| cluster.says(1, ObservedState::Starting).off(1);
     Bench::placed()
         .cluster(claimed)
-        .local(|local| local.claimed = Some(attempt(1)))
+        .local(|local| local.claimed_attempt = Some(attempt(1)))
         .written("report stopped")
         .check("nothing");
-    let prepared = Bench::placed().cluster(claimed).seen(Observed::Prepared);
+    let prepared = Bench::placed().cluster(claimed).seen(MachinePhase::Prepared);
     prepared.check("kill not wanted");
 }
 
@@ -61,18 +63,18 @@ fn what_was_inherited_is_told_of_truly() {
             .placed(1, 1)
             .says(1, ObservedState::Starting),
     );
-    claimed.clone().seen(Observed::Prepared).check("cont");
+    claimed.clone().seen(MachinePhase::Prepared).check("cont");
     claimed
-        .seen(Observed::Running)
+        .seen(MachinePhase::Running)
         .written("report running")
         .check("nothing");
     let cause = PauseCause::IoError;
     Bench::running()
-        .seen(Observed::Paused(cause))
+        .seen(MachinePhase::Paused(cause))
         .written("report paused")
         .check("nothing");
     Bench::running()
-        .seen(Observed::Unreachable)
+        .seen(MachinePhase::Unreachable)
         .written("report running")
         .check("nothing");
 }
@@ -84,8 +86,8 @@ fn a_crash_is_counted_and_followed_by_pauses_and_then_by_the_end() {
         bench = bench
             .local(|local| {
                 let machine = local.machine.as_mut().unwrap();
-                (machine.observed, machine.process) = (Observed::Gone(Exit::Signal(11)), None);
-                machine.last_words = "it hurts".to_owned();
+                (machine.observed, machine.process) = (MachinePhase::Exited(QemuExit::Signal(11)), None);
+                machine.log_tail = "it hurts".to_owned();
             })
             .written("report starting");
         assert!(bench.has_condition(CRASHED));
@@ -96,20 +98,20 @@ fn a_crash_is_counted_and_followed_by_pauses_and_then_by_the_end() {
         bench = bench.at(NOW_MS + pause_ms).written("claim starting").at(NOW_MS);
         assert!(!bench.has_condition(CRASHED));
         bench = bench.local(|local| {
-            local.claimed = None;
-            local.machine = Some(Machine {
+            local.claimed_attempt = None;
+            local.machine = Some(ObservedMachine {
                 attempt,
-                ..machine(1, Observed::Running)
+                ..machine(1, MachinePhase::Running)
             });
             local.new_attempt = crate::samples::attempt(100 + u32::try_from(pause_ms).unwrap());
         });
         bench = bench.written("report running");
     }
-    let gone = Observed::Gone(Exit::Signal(11));
+    let gone = MachinePhase::Exited(QemuExit::Signal(11));
     let failed = bench
         .cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Start))
         .local(|local| local.machine.as_mut().unwrap().observed = gone)
-        .local(|local| local.machine.as_mut().unwrap().last_words = "it hurts".to_owned())
+        .local(|local| local.machine.as_mut().unwrap().log_tail = "it hurts".to_owned())
         .written("report failed");
     let ObservedState::Failed { reason } = failed.state() else {
         panic!("{:?}", failed.state());
@@ -145,7 +147,7 @@ fn never_restart_means_failed_at_once() {
     };
     Bench::running()
         .cluster(never)
-        .seen(Observed::Gone(Exit::Code(1)))
+        .seen(MachinePhase::Exited(QemuExit::Code(1)))
         .written("report failed")
         .check("clear");
 }
@@ -153,15 +155,15 @@ fn never_restart_means_failed_at_once() {
 #[test]
 fn a_guest_that_powers_itself_off_is_wanted_off() {
     let off = Bench::running()
-        .seen(Observed::Gone(Exit::GuestPoweredOff))
+        .seen(MachinePhase::Exited(QemuExit::GuestPoweredOff))
         .written("report stopped");
-    assert_eq!(off.power(), PowerWanted::Off);
+    assert_eq!(off.power(), DesiredPower::Off);
     off.check("clear");
     off.local(|local| local.machine = None).check("nothing");
 }
 
-fn port(number: u16) -> ReadyWhen {
-    ReadyWhen::Port(NonZeroU16::new(number).unwrap())
+fn port(number: u16) -> ReadyCondition {
+    ReadyCondition::Port(NonZeroU16::new(number).unwrap())
 }
 
 /// VM 1 is ready once this port of it is open.
@@ -178,7 +180,7 @@ fn since_when_a_vm_is_ready_is_told_once_for_what_is_asked_now() {
         let status = bench.view().vms[&vm_id(1)].status.as_ref();
         status.unwrap().value.ready_since_ms
     };
-    let answered = |local: &mut Local| local.machine.as_mut().unwrap().ready = Some((port(80), NOW_MS));
+    let answered = |local: &mut LocalVmState| local.machine.as_mut().unwrap().ready = Some((port(80), NOW_MS));
     let running = Bench::running().cluster(|cluster| asks_for(cluster, 80));
     running.check("nothing");
     let ready = running.local(answered).written("report running");
@@ -186,7 +188,7 @@ fn since_when_a_vm_is_ready_is_told_once_for_what_is_asked_now() {
     ready.check("nothing");
     let other = ready.clone().cluster(|cluster| asks_for(cluster, 443));
     assert_eq!(since(&other.written("report running")), None);
-    let off = ready.seen(Observed::Gone(Exit::GuestPoweredOff));
+    let off = ready.seen(MachinePhase::Exited(QemuExit::GuestPoweredOff));
     assert_eq!(since(&off.written("report stopped")), None);
 }
 
@@ -207,7 +209,7 @@ fn a_launch_that_came_to_nothing_is_told_by_its_kind() {
                 .says(1, ObservedState::Starting),
         )
         .local(|local| {
-            local.launch_failed = Some(LaunchFailure {
+            local.launch_failure = Some(LaunchFailure {
                 attempt: attempt(1),
                 kind,
                 text: "no such disk".to_owned(),
@@ -217,10 +219,10 @@ fn a_launch_that_came_to_nothing_is_told_by_its_kind() {
     failure(LaunchFailureKind::Refused)
         .written("report failed")
         .check("nothing");
-    failure(LaunchFailureKind::Broke)
+    failure(LaunchFailureKind::Transient)
         .written("report starting")
         .check("retry in 1000 ms");
-    let waits = failure(LaunchFailureKind::Waits).written("report starting");
+    let waits = failure(LaunchFailureKind::ResourceBusy).written("report starting");
     waits.check("retry in 500 ms");
     let again = waits.at(NOW_MS + 500).written("claim starting");
     let status = &again.view().vms[&vm_id(1)].status.as_ref().unwrap().value;
@@ -236,21 +238,21 @@ fn a_vm_whose_storage_hangs_waits_without_a_word_and_can_be_stopped() {
             "its pool nas has not responded since noon",
         );
     });
-    let silent = Bench::of(waits).local(|local| local.is_storage_silent = true);
+    let silent = Bench::of(waits).local(|local| local.is_storage_unresponsive = true);
     silent.check("retry in 1000 ms");
     silent
         .clone()
         .cluster(|cluster| cluster.off(1))
         .written("report stopped");
     silent
-        .local(|local| local.is_storage_silent = false)
+        .local(|local| local.is_storage_unresponsive = false)
         .check("claim starting");
 }
 
 #[test]
 fn what_depends_on_another_waits_here_too() {
     let needs = |fields: &mut plasmavmc_types::VmSpecFields| {
-        let until = DependencyReached::Running;
+        let until = DependencyCondition::Running;
         fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
     };
     let cluster = Cluster::of_hosts(1)
@@ -286,7 +288,7 @@ fn a_host_that_is_emptied_starts_nothing_that_is_stopped() {
     // A VM that crashes while it runs there is restarted there.
     Bench::running()
         .cluster(|cluster| cluster.mode(1, HostMode::Draining))
-        .seen(Observed::Gone(Exit::Signal(9)))
+        .seen(MachinePhase::Exited(QemuExit::Signal(9)))
         .written("report starting")
         .local(|local| local.machine = None)
         .at(NOW_MS + 1000)
@@ -298,7 +300,7 @@ fn deletion_ends_with_the_word_that_nothing_runs() {
     let deleted = Bench::running().cluster(|cluster| cluster.deleted(1));
     deleted.check("kill deleted");
     deleted
-        .seen(Observed::Gone(Exit::Killed))
+        .seen(MachinePhase::Exited(QemuExit::Killed))
         .written("report stopped")
         .check("clear");
 }
@@ -307,7 +309,7 @@ fn deletion_ends_with_the_word_that_nothing_runs() {
 fn however_many_wait_for_a_start_a_transaction_takes_what_it_can() {
     let ask = |bench: Bench, number| bench.cluster(|cluster| cluster.with_operation(number, 1, OperationKind::Start));
     let says = |cluster: Cluster| cluster.says(1, ObservedState::Starting);
-    let bench = (1..=300).fold(Bench::placed().cluster(says).seen(Observed::Running), ask);
+    let bench = (1..=300).fold(Bench::placed().cluster(says).seen(MachinePhase::Running), ask);
     let Some(HostAction::Write(write)) = bench.step() else {
         panic!("nothing is written");
     };
@@ -325,12 +327,14 @@ fn in_maintenance_nothing_is_started_that_the_host_took_along_when_it_lost_its_p
     let in_maintenance =
         |bench: Bench| bench.cluster(|cluster| cluster.mode(1, plasmavmc_types::HostMode::Maintenance));
     let stopped = in_maintenance(cut()).written("report stopped");
-    assert_eq!(stopped.power(), PowerWanted::On);
+    assert_eq!(stopped.power(), DesiredPower::On);
     stopped.check("nothing");
     // A client restarts a VM that runs there on purpose.
     let restart = plasmavmc_types::OperationKind::Restart { force: true };
     let restarted = in_maintenance(Bench::running().cluster(|cluster| cluster.with_operation(1, 1, restart)));
-    let killed = restarted.written("take running").seen(Observed::Gone(Exit::Killed));
+    let killed = restarted
+        .written("take running")
+        .seen(MachinePhase::Exited(QemuExit::Killed));
     let stopped = killed.written("report stopped").local(|local| local.machine = None);
     stopped.written("claim starting").check("launch");
 }

@@ -5,7 +5,7 @@ use crate::samples::{Cluster, NOW_MS, vm_id};
 
 /// VM 1 depends on VM 2. Checks what VM 1 waits for.
 fn check(cluster: Cluster, expected: Option<&str>) {
-    let found = waits_for(&cluster.view, vm_id(1), NOW_MS);
+    let found = unmet_dependencies(&cluster.view, vm_id(1), NOW_MS);
     match (&found, expected) {
         (None, None) => {}
         (Some(text), Some(words)) if text.contains(words) => {}
@@ -13,7 +13,7 @@ fn check(cluster: Cluster, expected: Option<&str>) {
     }
 }
 
-fn needing(until: DependencyReached) -> Cluster {
+fn needing(until: DependencyCondition) -> Cluster {
     Cluster::of_hosts(1).with_vm_of(1, move |fields| {
         fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
     })
@@ -35,7 +35,7 @@ fn a_vm_without_dependencies_waits_for_nothing() {
 
 #[test]
 fn running_is_enough_where_that_is_asked_for() {
-    let cluster = needing(DependencyReached::Running).with_vm(2);
+    let cluster = needing(DependencyCondition::Running).with_vm(2);
     check(cluster.clone(), Some("VM vm2, which is not placed"));
     check(
         cluster.clone().placed(2, 1).says(2, ObservedState::Stopped),
@@ -46,21 +46,21 @@ fn running_is_enough_where_that_is_asked_for() {
 
 #[test]
 fn ready_means_that_the_agent_answered() {
-    let cluster = needing(DependencyReached::Ready).with_vm(2);
+    let cluster = needing(DependencyCondition::Ready).with_vm(2);
     check(
         running(cluster.clone(), AgentHealth::NotResponding),
         Some("the guest agent of VM vm2"),
     );
     check(running(cluster, AgentHealth::Responding), None);
     let silent = |fields: &mut VmSpecFields| fields.agent = AgentPolicy::None;
-    let cluster = needing(DependencyReached::Ready).with_vm_of(2, silent);
+    let cluster = needing(DependencyCondition::Ready).with_vm_of(2, silent);
     check(running(cluster, AgentHealth::NotAsked), None);
 }
 
 #[test]
 fn a_vm_that_says_when_it_is_ready_is_so_only_then() {
-    let check = |when: ReadyWhen, says: &str| {
-        let cluster = needing(DependencyReached::Ready).with_vm_of(2, |fields| fields.ready_when = Some(when));
+    let check = |when: ReadyCondition, says: &str| {
+        let cluster = needing(DependencyCondition::Ready).with_vm_of(2, |fields| fields.ready_when = Some(when));
         check(cluster.clone(), Some("VM vm2, which is not placed"));
         let answers = running(cluster, AgentHealth::Responding);
         check(answers.clone(), Some(says));
@@ -78,19 +78,19 @@ fn a_vm_that_says_when_it_is_ready_is_so_only_then() {
         });
         check(delayed, Some("the start delay of 3.0 s after VM vm2"));
     };
-    let script = ReadyWhen::Script("pg_isready -q".to_owned());
+    let script = ReadyCondition::Script("pg_isready -q".to_owned());
     check(
         script,
         "waiting for the readiness script of VM vm2, which has not succeeded yet",
     );
-    let port = ReadyWhen::Port(std::num::NonZeroU16::new(5432).unwrap());
+    let port = ReadyCondition::Port(std::num::NonZeroU16::new(5432).unwrap());
     check(port, "waiting for port 5432 of VM vm2, which has no network card");
 }
 
 #[test]
 fn a_delay_counts_from_when_the_dependency_was_there() {
     let delayed = |seconds: u32| {
-        let cluster = needing(DependencyReached::Running).with_vm(2).change(1, |record| {
+        let cluster = needing(DependencyCondition::Running).with_vm(2).change(1, |record| {
             let spec = record.spec().edit(|fields| fields.start_delay_s = seconds).unwrap();
             record.with_spec(spec).unwrap()
         });
@@ -102,17 +102,17 @@ fn a_delay_counts_from_when_the_dependency_was_there() {
 
 #[test]
 fn what_does_not_exist_is_said_so() {
-    check(needing(DependencyReached::Ready), Some("which does not exist"));
+    check(needing(DependencyCondition::Ready), Some("which does not exist"));
 }
 
 #[test]
 fn what_ran_does_not_wait_for_what_was_stopped_since() {
     let ran = |cluster: Cluster| cluster.placed(1, 1).says(1, ObservedState::Running).placed(1, 1);
-    let stopped = || needing(DependencyReached::Running).with_vm(2).off(2);
+    let stopped = || needing(DependencyCondition::Running).with_vm(2).off(2);
     check(stopped(), Some("VM vm2"));
     check(ran(stopped()), None);
     // VM 2 failed or waits itself, which may pass.
-    check(ran(needing(DependencyReached::Running).with_vm(2)), Some("VM vm2"));
+    check(ran(needing(DependencyCondition::Running).with_vm(2)), Some("VM vm2"));
     // VM 2 powered off because its host was switched off.
     let shut_down = |cluster: Cluster| cluster.placed(1, 1).says(1, ObservedState::Stopped);
     check(shut_down(stopped()), None);

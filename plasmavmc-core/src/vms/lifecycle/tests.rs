@@ -59,13 +59,13 @@ fn the_table_is_as_it_is_drawn() {
     );
 }
 
-fn word(verdict: Verdict) -> &'static str {
+fn word(verdict: AdmissionVerdict) -> &'static str {
     match verdict {
-        Verdict::Goes => "goes",
-        Verdict::Joins => "joins",
-        Verdict::IsSo(_) => "is",
-        Verdict::Waits => "waits",
-        Verdict::Refused(..) => "refused",
+        AdmissionVerdict::Allowed => "goes",
+        AdmissionVerdict::AlreadyInProgress => "joins",
+        AdmissionVerdict::AlreadyDone(_) => "is",
+        AdmissionVerdict::WaitsForHost => "waits",
+        AdmissionVerdict::Refused(..) => "refused",
     }
 }
 
@@ -127,7 +127,7 @@ fn stopping_what_runs_nowhere_is_done_at_once() {
     let waiting = Cluster::of_hosts(0).with_vm(1);
     let admission = admitted(&waiting, STOP);
     assert_eq!(admission.state, OperationState::Done);
-    assert_eq!(admission.record.unwrap().power(), PowerWanted::Off);
+    assert_eq!(admission.record.unwrap().power(), DesiredPower::Off);
     let again = admitted(&stopped(), STOP);
     assert_eq!((again.state, again.record), (OperationState::Done, None));
 }
@@ -136,7 +136,7 @@ fn stopping_what_runs_nowhere_is_done_at_once() {
 fn starting_wants_it_on_in_a_new_generation() {
     let admission = admitted(&stopped(), OperationKind::Start);
     let record = admission.record.unwrap();
-    assert_eq!((record.power(), record.generation().get()), (PowerWanted::On, 3));
+    assert_eq!((record.power(), record.generation().get()), (DesiredPower::On, 3));
     let reason = "no disk".to_owned();
     let failed = Cluster::of_hosts(1)
         .with_vm(1)
@@ -172,7 +172,7 @@ fn deleting_what_runs_needs_force() {
 
 #[test]
 fn a_protected_vm_is_not_deleted_by_force_either() {
-    let protected = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.protected = true);
+    let protected = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.deletion_protection = true);
     for force in [false, true] {
         let rejection = ask(&protected, OperationKind::Delete, force).unwrap_err();
         assert_eq!(rejection.reason, "VM_PROTECTED");

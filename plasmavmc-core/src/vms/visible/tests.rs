@@ -113,6 +113,6 @@ fn ages_are_said_as_people_say_them() {
         (600_000, "10 min"),
     ];
     for (ms, text) in table {
-        assert_eq!(seconds(ms), text);
+        assert_eq!(format_duration(ms), text);
     }
 }

@@ -1,8 +1,8 @@
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
-use crate::agent::hardware::Hardware;
-use crate::agent::instance::Life;
+use crate::agent::hardware::HardwareIds;
+use crate::agent::instance::HostBoot;
 
 struct Pool {
     directory: tempfile::TempDir,
@@ -23,7 +23,7 @@ impl Pool {
     }
 
     fn claims(&self) -> PathBuf {
-        directory_of(self.directory.path(), self.vm)
+        claims_dir(self.directory.path(), self.vm)
     }
 
     fn names(&self) -> BTreeSet<String> {
@@ -34,21 +34,21 @@ impl Pool {
     }
 }
 
-fn life(number: u128, machine: &str) -> Life {
-    Life {
+fn life(number: u128, machine: &str) -> HostBoot {
+    HostBoot {
         boot_id: BootId::from_uuid(Uuid::from_u128(number)),
         nonce: InstanceNonce::from_uuid(Uuid::from_u128(number)),
-        hardware: Hardware {
+        hardware: HardwareIds {
             board_id: Some(machine.to_owned()),
-            ..Hardware::default()
+            ..HardwareIds::default()
         },
     }
 }
 
-fn host(number: u128, life: Life, past: Vec<Life>) -> Claimant {
+fn host(number: u128, life: HostBoot, past: Vec<HostBoot>) -> Claimant {
     Claimant {
         host: HostId::from_uuid(Uuid::from_u128(number)),
-        instance: Instance {
+        instance: HostInstance {
             life,
             past,
             over: Vec::new(),
@@ -77,7 +77,7 @@ fn a_claim_is_made_once_and_is_its_makers_again_and_again() {
     assert_eq!((before.ino(), before.mtime_nsec()), (after.ino(), after.mtime_nsec()));
     let refused = pool.claim(&two(), 3).unwrap_err();
     assert!(
-        matches!(refused, ClaimError::Anothers { .. }) && refused.is_final(),
+        matches!(refused, ClaimError::HeldByOther { .. }) && refused.is_final(),
         "{refused}"
     );
 }
@@ -163,8 +163,8 @@ fn the_last_few_claims_stay() {
         pool.claim(&claimant, number).unwrap();
     }
     assert_eq!(pool.names(), ["6", "7", "8", "9"].map(str::to_owned).into());
-    forget(pool.directory.path(), pool.vm).unwrap();
-    forget(pool.directory.path(), pool.vm).unwrap();
+    remove_all(pool.directory.path(), pool.vm).unwrap();
+    remove_all(pool.directory.path(), pool.vm).unwrap();
     assert!(!pool.claims().exists());
 }
 

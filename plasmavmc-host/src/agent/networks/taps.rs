@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
 use plasmavmc_kvm::tap;
-use plasmavmc_net::Direct;
-use plasmavmc_types::{CardName, Nic, NicNetwork, ShortName, VmId, VmSpec};
+use plasmavmc_net::Macvtap;
+use plasmavmc_types::{InterfaceName, Nic, NicNetwork, ShortName, VmId, VmSpec};
 
-use super::Networks;
-use crate::agent::facts;
+use super::HostNetworks;
+use crate::agent::inventory;
 use crate::agent::prepare::StartError;
 
-impl Networks {
+impl HostNetworks {
     /// Opens the taps of all cards of a VM that need one. If one fails, nothing is left behind.
     pub async fn open_taps(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<ShortName, Vec<OwnedFd>>, StartError> {
         let mut taps = BTreeMap::new();
@@ -26,11 +26,11 @@ impl Networks {
 
     /// Opens the taps of one card, one per queue; none if the card needs none.
     pub async fn open_nic(&self, vm: VmId, spec: &VmSpec, nic: &Nic) -> Result<Vec<OwnedFd>, StartError> {
-        let Some(card) = self.card_for(nic) else {
-            let bridges = self.cache.read(|view| view.bridges_at(self.host));
+        let Some(card) = self.direct_uplink(nic) else {
+            let bridges = self.cache.read(|view| view.bridges_on(self.host));
             return Ok(tap::open_nic(nic, vm, &bridges)?);
         };
-        let direct = Direct {
+        let direct = Macvtap {
             card: card.clone(),
             tap: tap::tap_name(vm, &nic.name),
             mac: nic.mac,
@@ -38,28 +38,31 @@ impl Networks {
             bandwidth_mb: nic.bandwidth_mb,
             ports: spec.allowed_ports.clone(),
         };
-        direct.open().await.map_err(|source| StartError::Card { card, source })
+        direct
+            .open()
+            .await
+            .map_err(|source| StartError::Uplink { card, source })
     }
 
     /// Whether a card gets another limit or other ports while it is in use. The rules for a card on a bridge are
     /// replaced at once. Those of a direct link are in a namespace of its own, which nobody can enter later.
-    pub fn require_limitable(&self, nic: &Nic) -> Result<(), StartError> {
-        match self.card_for(nic) {
-            Some(card) => Err(StartError::Linked { card }),
+    pub fn check_rules_updatable(&self, nic: &Nic) -> Result<(), StartError> {
+        match self.direct_uplink(nic) {
+            Some(card) => Err(StartError::DirectlyAttached { card }),
             None => Ok(()),
         }
     }
 
     /// The network card of this host for a VM whose network has no bridge here. Looks at the links as they are now, not
     /// as the last heartbeat reported them.
-    fn card_for(&self, nic: &Nic) -> Option<CardName> {
+    fn direct_uplink(&self, nic: &Nic) -> Option<InterfaceName> {
         let NicNetwork::Named(network) = &nic.network else {
             return None;
         };
-        let facts = facts::links();
+        let facts = inventory::detect_links();
         self.cache.read(|view| {
             let record = view.hosts.get(&self.host)?.record.as_ref()?;
-            view.card_for(record.value.name(), &facts, network).cloned()
+            view.direct_uplink(record.value.name(), &facts, network).cloned()
         })
     }
 }

@@ -39,7 +39,7 @@ fn place(view: &mut ClusterView, vm: u128, host: u128, card: Nic) {
 
 #[test]
 fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
-    let blue = Private::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
+    let blue = PrivateNetwork::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
     let address = |last| Ipv4Addr::new(10, 90, 3, last);
     let mut view = ClusterView::default();
     let private = Network {
@@ -55,7 +55,7 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
     let host = |last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last));
     let hosts = BTreeMap::from([(host_id(1), host(1)), (host_id(2), host(2))]);
     let name = |vm| record(vm).spec().name.clone();
-    let guest = |vm, address: Option<(u16, Ipv4Addr)>| Guest {
+    let guest = |vm, address: Option<(u16, Ipv4Addr)>| GuestNic {
         tap: tap_name(vm_id(vm), &label("net0")),
         mac: MacAddress::new([2; 6]).unwrap(),
         name: name(vm),
@@ -65,25 +65,28 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
         // Connections to an exposed port come through the private network.
         ports: AllowedPorts::new(if address.is_some() { "22,80" } else { "22" }).ok(),
     };
-    let expected = Wanted {
-        local: Some(host(1)),
-        privates: vec![PrivateNet {
+    let expected = DesiredNetworks {
+        local_address: Some(host(1)),
+        private_networks: vec![PrivateNet {
             name: label("blue"),
             network: blue,
             peers: [host(2)].into(),
             names: [(address(10), name(1)), (address(11), name(2))].into(),
         }],
         guests: vec![guest(1, Some((3, address(10)))), guest(3, None)],
-        ..Wanted::default()
+        ..DesiredNetworks::default()
     };
-    let nothing = Running::new();
-    assert_eq!(wanted(&view, host_id(1), &nothing, &hosts), expected);
-    assert_eq!(wanted(&view, host_id(3), &nothing, &hosts), Wanted::default());
+    let nothing = RunningSpecs::new();
+    assert_eq!(desired_state(&view, host_id(1), &nothing, &hosts), expected);
+    assert_eq!(
+        desired_state(&view, host_id(3), &nothing, &hosts),
+        DesiredNetworks::default()
+    );
 }
 
 #[test]
 fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() {
-    let blue = Private::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
+    let blue = PrivateNetwork::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
     let address = Ipv4Addr::new(10, 90, 3, 10);
     let mut view = ClusterView::default();
     let private = Network {
@@ -97,14 +100,18 @@ fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() 
     let runs = record(1)
         .spec()
         .edit(|fields| fields.nics = vec![card("blue", Some(address))]);
-    let running = Running::from([(vm_id(1), Arc::new(runs.unwrap()))]);
-    let guarded = |view: &ClusterView, running: &Running| {
-        let Wanted { privates, guests, .. } = wanted(view, host_id(1), running, &BTreeMap::new());
+    let running = RunningSpecs::from([(vm_id(1), Arc::new(runs.unwrap()))]);
+    let guarded = |view: &ClusterView, running: &RunningSpecs| {
+        let DesiredNetworks {
+            private_networks,
+            guests,
+            ..
+        } = desired_state(view, host_id(1), running, &BTreeMap::new());
         let cards = guests.iter().map(|guest| (guest.is_private, guest.address));
-        (privates.len(), cards.collect::<Vec<_>>())
+        (private_networks.len(), cards.collect::<Vec<_>>())
     };
     assert_eq!(guarded(&view, &running), (1, vec![(true, Some((3, address)))]));
-    assert_eq!(guarded(&view, &Running::new()), (0, vec![(false, None)]));
+    assert_eq!(guarded(&view, &RunningSpecs::new()), (0, vec![(false, None)]));
 
     let taken = NetworkAddress {
         network: label("blue"),
@@ -132,13 +139,13 @@ fn a_host_makes_the_vlans_of_its_own_vms_at_its_own_bridge() {
     place(&mut view, 1, me.as_uuid().as_u128(), card("lan", None));
     place(&mut view, 2, me.as_uuid().as_u128(), card("lan", None));
 
-    let wanted_here = wanted(&view, me, &Running::new(), &BTreeMap::new());
+    let wanted_here = desired_state(&view, me, &RunningSpecs::new(), &BTreeMap::new());
     assert_eq!(wanted_here.vlans, [VlanNet { name, vlan, bridge }]);
     assert_eq!(wanted_here.guests.len(), 2);
-    assert_eq!(view.bridges_at(me)[&label("lan")], vlan.bridge());
+    assert_eq!(view.bridges_on(me)[&label("lan")], vlan.bridge());
     assert_eq!(
-        wanted(&view, host_id(99), &Running::new(), &BTreeMap::new()),
-        Wanted::default()
+        desired_state(&view, host_id(99), &RunningSpecs::new(), &BTreeMap::new()),
+        DesiredNetworks::default()
     );
 }
 
@@ -157,7 +164,7 @@ fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules(
         .spec()
         .edit(|fields| fields.nics = vec![other.clone()])
         .unwrap();
-    let running = Running::from([(vm_id(1), Arc::new(runs))]);
-    let guests = wanted(&view, host_id(1), &running, &BTreeMap::new()).guests;
+    let running = RunningSpecs::from([(vm_id(1), Arc::new(runs))]);
+    let guests = desired_state(&view, host_id(1), &running, &BTreeMap::new()).guests;
     assert!(guests.iter().map(|guest| guest.mac).eq([other.mac]), "{guests:?}");
 }

@@ -24,59 +24,59 @@ use futures::future::join_all;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::pools::Pools;
 use plasmavmc_types::{HostId, InstanceNonce, PoolName};
-use presence::Presence;
+use presence::ProbeFile;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use verdict::{Looked, Memory, Other, Verdict};
+use verdict::{PoolPeer, PoolProbeResult, SharingStatus, SharingVerifier};
 
 /// Timeout for a check: the first one runs before a starting host can send heartbeats.
-const LOOK_WITHIN: Duration = plasmavmc_disks::pools::storage::ANSWERS_WITHIN;
+const CHECK_TIMEOUT: Duration = plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 /// Interval between two checks, while there is something to find out, and otherwise.
-const SOON_MS: u64 = 1000;
-const LATER_MS: u64 = 30_000;
+const FAST_INTERVAL_MS: u64 = 1000;
+const SLOW_INTERVAL_MS: u64 = 30_000;
 /// For this long after other hosts appear, there is something to find out.
-const HURRIES_MS: u64 = 60_000;
+const FAST_PERIOD_MS: u64 = 60_000;
 
 /// The other live hosts.
-pub type Alive = BTreeMap<HostId, Other>;
-type Done = (Presence, io::Result<Looked>);
+pub type LivePeers = BTreeMap<HostId, PoolPeer>;
+type ProbeTaskOutput = (ProbeFile, io::Result<PoolProbeResult>);
 
 /// The shared pools of this host, and the state of each.
 #[derive(Debug)]
-pub struct Probes {
+pub struct SharedPoolProbes {
     host: HostId,
-    probes: Vec<Probe>,
+    probes: Vec<SharedPoolProbe>,
 }
 
 #[derive(Debug)]
-struct Probe {
+struct SharedPoolProbe {
     name: PoolName,
-    hand: Hand,
-    memory: Memory,
-    verdict: Verdict,
+    task: ProbeTask,
+    history: SharingVerifier,
+    verdict: SharingStatus,
     /// Why the last check failed. The verdict stays: a shared pool is still shared while its storage does not answer.
-    trouble: Option<String>,
-    pace: Pace,
+    last_error: Option<String>,
+    schedule: ProbeSchedule,
 }
 
-/// The running check owns the [`Presence`], so there is only one check at a time, however long it takes.
+/// The running check owns the [`ProbeFile`], so there is only one check at a time, however long it takes.
 #[derive(Debug)]
-enum Hand {
-    Idle(Presence),
-    Looking(JoinHandle<Done>),
+enum ProbeTask {
+    Idle(ProbeFile),
+    Running(JoinHandle<ProbeTaskOutput>),
     /// A check has panicked.
-    Lost,
+    Panicked,
 }
 
-impl Probes {
+impl SharedPoolProbes {
     pub fn new(host: HostId, instance: InstanceNonce, pools: &Pools) -> Self {
-        let probe = |(name, directory): (&PoolName, &std::path::Path)| Probe {
+        let probe = |(name, directory): (&PoolName, &std::path::Path)| SharedPoolProbe {
             name: name.clone(),
-            hand: Hand::Idle(Presence::new(host, instance, directory)),
-            memory: Memory::default(),
-            verdict: Verdict::default(),
-            trouble: None,
-            pace: Pace::default(),
+            task: ProbeTask::Idle(ProbeFile::new(host, instance, directory)),
+            history: SharingVerifier::default(),
+            verdict: SharingStatus::default(),
+            last_error: None,
+            schedule: ProbeSchedule::default(),
         };
         Self {
             host,
@@ -85,13 +85,13 @@ impl Probes {
     }
 
     /// Checks the pools that are due. Returns whether any result has changed.
-    pub async fn look(&mut self, now_ms: u64, read: impl Fn(&PoolName, HostId) -> Alive) -> bool {
+    pub async fn check_if_due(&mut self, now_ms: u64, read: impl Fn(&PoolName, HostId) -> LivePeers) -> bool {
         let host = self.host;
-        let looks = self.probes.iter_mut().map(|probe| {
+        let checks = self.probes.iter_mut().map(|probe| {
             let alive = read(&probe.name, host);
-            probe.look(now_ms, alive)
+            probe.check_if_due(now_ms, alive)
         });
-        join_all(looks).await.into_iter().any(|is_news| is_news)
+        join_all(checks).await.into_iter().any(|has_changed| has_changed)
     }
 
     pub fn host(&self) -> HostId {
@@ -100,7 +100,10 @@ impl Probes {
 
     /// The pools that passed.
     pub fn passed(&self) -> impl Iterator<Item = &PoolName> {
-        let passed = self.probes.iter().filter(|probe| probe.verdict == Verdict::Shared);
+        let passed = self
+            .probes
+            .iter()
+            .filter(|probe| probe.verdict == SharingStatus::Shared);
         passed.map(|probe| &probe.name)
     }
 
@@ -108,9 +111,11 @@ impl Probes {
     pub fn warnings(&self) -> Vec<String> {
         let warnings = self.probes.iter().filter_map(|probe| {
             let name = &probe.name;
-            match (&probe.verdict, &probe.trouble) {
+            match (&probe.verdict, &probe.last_error) {
                 (_, Some(trouble)) => Some(format!("cannot access shared pool {name}: {trouble}")),
-                (Verdict::NotShared(why), None) => Some(format!("pool {name} cannot be used as a shared pool: {why}")),
+                (SharingStatus::NotShared(why), None) => {
+                    Some(format!("pool {name} cannot be used as a shared pool: {why}"))
+                }
                 _ => None,
             }
         });
@@ -119,117 +124,121 @@ impl Probes {
 }
 
 /// The other live hosts, and what they report about a pool.
-pub fn alive(view: &ClusterView, pool: &PoolName, me: HostId) -> Alive {
+pub fn live_peers(view: &ClusterView, pool: &PoolName, me: HostId) -> LivePeers {
     let others = view.hosts.iter().filter(|(id, _)| **id != me);
-    let alive = others.filter_map(|(id, known)| {
+    let alive = others.filter_map(|(id, host_view)| {
         let (record, session, heartbeat) = (
-            known.record.as_ref()?,
-            known.session.as_ref()?,
-            known.heartbeat.as_ref()?,
+            host_view.record.as_ref()?,
+            host_view.session.as_ref()?,
+            host_view.heartbeat.as_ref()?,
         );
         let facts = &heartbeat.value.facts;
-        let other = Other {
+        let other = PoolPeer {
             name: record.value.name().to_string(),
             instance: session.value.instance,
-            has_it: facts.pools.contains(pool),
-            offers_it: facts.shared_pools.contains(pool),
+            has_pool: facts.pools.contains(pool),
+            offers_shared: facts.shared_pools.contains(pool),
         };
         heartbeat.value.belongs_to(&session.value).then_some((*id, other))
     });
     alive.collect()
 }
 
-impl Probe {
-    async fn look(&mut self, now_ms: u64, alive: Alive) -> bool {
-        let is_settled = self.verdict == Verdict::Shared;
-        let mut looking = match std::mem::replace(&mut self.hand, Hand::Lost) {
-            Hand::Idle(presence) if self.pace.is_due(is_settled, &alive, now_ms) => self.begin(presence, &alive),
-            Hand::Looking(looking) if looking.is_finished() => looking,
+impl SharedPoolProbe {
+    async fn check_if_due(&mut self, now_ms: u64, alive: LivePeers) -> bool {
+        let is_settled = self.verdict == SharingStatus::Shared;
+        let mut check = match std::mem::replace(&mut self.task, ProbeTask::Panicked) {
+            ProbeTask::Idle(presence) if self.schedule.is_due(is_settled, &alive, now_ms) => {
+                self.spawn_check(presence, &alive)
+            }
+            ProbeTask::Running(check) if check.is_finished() => check,
             resting => {
-                self.hand = resting;
+                self.task = resting;
                 return false;
             }
         };
-        let before = (self.verdict.clone(), self.trouble.take());
-        match timeout(LOOK_WITHIN, &mut looking).await {
-            Ok(Ok((presence, looked))) => {
-                self.hand = Hand::Idle(presence);
-                match looked {
-                    Ok(looked) => self.verdict = self.memory.learn(&looked, &alive, now_ms),
-                    Err(error) => self.trouble = Some(error.to_string()),
+        let before = (self.verdict.clone(), self.last_error.take());
+        match timeout(CHECK_TIMEOUT, &mut check).await {
+            Ok(Ok((presence, observation))) => {
+                self.task = ProbeTask::Idle(presence);
+                match observation {
+                    Ok(observation) => self.verdict = self.history.evaluate(&observation, &alive, now_ms),
+                    Err(error) => self.last_error = Some(error.to_string()),
                 }
             }
-            Ok(Err(stopped)) => self.trouble = Some(stopped.to_string()),
+            Ok(Err(stopped)) => self.last_error = Some(stopped.to_string()),
             Err(_) => {
-                self.hand = Hand::Looking(looking);
-                let seconds = LOOK_WITHIN.as_secs();
-                self.trouble = Some(format!("the storage did not respond within {seconds} s"));
+                self.task = ProbeTask::Running(check);
+                let seconds = CHECK_TIMEOUT.as_secs();
+                self.last_error = Some(format!("the storage did not respond within {seconds} s"));
             }
         }
-        let is_news = before != (self.verdict.clone(), self.trouble.clone());
-        if is_news {
+        let has_changed = before != (self.verdict.clone(), self.last_error.clone());
+        if has_changed {
             // The next check writes the changed result to the pool, so it should run soon.
-            self.pace.hurry();
-            self.tell();
+            self.schedule.expedite();
+            self.log_verdict();
         }
-        is_news
+        has_changed
     }
 
-    fn begin(&self, mut presence: Presence, alive: &Alive) -> JoinHandle<Done> {
+    fn spawn_check(&self, mut presence: ProbeFile, alive: &LivePeers) -> JoinHandle<ProbeTaskOutput> {
         let others: BTreeSet<HostId> = alive.keys().copied().collect();
-        let expected = alive.iter().filter(|(_, other)| other.has_it);
+        let expected = alive.iter().filter(|(_, other)| other.has_pool);
         let expected: BTreeSet<HostId> = expected.map(|(host, _)| *host).collect();
-        let is_proven = self.memory.is_proven;
+        let is_proven = self.history.is_proven;
         tokio::task::spawn_blocking(move || {
-            let looked = presence.look(&others, &expected, is_proven);
-            (presence, looked)
+            let observation = presence.probe(&others, &expected, is_proven);
+            (presence, observation)
         })
     }
 
-    fn tell(&self) {
+    fn log_verdict(&self) {
         let pool = &self.name;
-        match (&self.verdict, &self.trouble) {
+        match (&self.verdict, &self.last_error) {
             (_, Some(trouble)) => tracing::warn!(%pool, trouble, "cannot access a shared pool"),
-            (Verdict::NotShared(why), None) => tracing::warn!(%pool, why, "the pool cannot be used as a shared pool"),
-            (Verdict::Shared, None) => tracing::info!(%pool, "the pool is shared with other hosts"),
-            (Verdict::Alone | Verdict::Open, None) => {}
+            (SharingStatus::NotShared(why), None) => {
+                tracing::warn!(%pool, why, "the pool cannot be used as a shared pool")
+            }
+            (SharingStatus::Shared, None) => tracing::info!(%pool, "the pool is shared with other hosts"),
+            (SharingStatus::Alone | SharingStatus::Unverified, None) => {}
         }
     }
 }
 
 /// Decides when to check a pool.
 #[derive(Debug, Default)]
-struct Pace {
-    looked_ms: Option<u64>,
-    hurries: bool,
-    company: BTreeSet<(HostId, InstanceNonce)>,
-    company_since_ms: u64,
+struct ProbeSchedule {
+    last_check_ms: Option<u64>,
+    is_expedited: bool,
+    peers: BTreeSet<(HostId, InstanceNonce)>,
+    peers_since_ms: u64,
 }
 
-impl Pace {
+impl ProbeSchedule {
     /// Whether a check is due. If so, it is recorded as done.
-    fn is_due(&mut self, is_settled: bool, alive: &Alive, now_ms: u64) -> bool {
-        let company = alive.iter().filter(|(_, other)| other.has_it);
-        let company: BTreeSet<_> = company.map(|(host, other)| (*host, other.instance)).collect();
-        if company != self.company {
-            (self.company, self.company_since_ms) = (company, now_ms);
+    fn is_due(&mut self, is_settled: bool, alive: &LivePeers, now_ms: u64) -> bool {
+        let peers = alive.iter().filter(|(_, other)| other.has_pool);
+        let peers: BTreeSet<_> = peers.map(|(host, other)| (*host, other.instance)).collect();
+        if peers != self.peers {
+            (self.peers, self.peers_since_ms) = (peers, now_ms);
         }
-        let is_new = !self.company.is_empty() && now_ms.saturating_sub(self.company_since_ms) < HURRIES_MS;
-        let every_ms = match (is_new && !is_settled) || self.hurries {
-            true => SOON_MS,
-            false => LATER_MS,
+        let is_new = !self.peers.is_empty() && now_ms.saturating_sub(self.peers_since_ms) < FAST_PERIOD_MS;
+        let interval_ms = match (is_new && !is_settled) || self.is_expedited {
+            true => FAST_INTERVAL_MS,
+            false => SLOW_INTERVAL_MS,
         };
         let is_due = self
-            .looked_ms
-            .is_none_or(|looked_ms| now_ms.saturating_sub(looked_ms) >= every_ms);
+            .last_check_ms
+            .is_none_or(|last_check_ms| now_ms.saturating_sub(last_check_ms) >= interval_ms);
         if is_due {
-            (self.looked_ms, self.hurries) = (Some(now_ms), false);
+            (self.last_check_ms, self.is_expedited) = (Some(now_ms), false);
         }
         is_due
     }
 
-    fn hurry(&mut self) {
-        self.hurries = true;
+    fn expedite(&mut self) {
+        self.is_expedited = true;
     }
 }
 

@@ -16,18 +16,18 @@ const NFS_MAGIC: u64 = 0x6969;
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Mount {
     point: PathBuf,
-    kind: String,
+    fs_type: String,
     options: Vec<String>,
 }
 
 /// Why a directory cannot be a shared pool, according to its mount. Accesses the directory, so it may hang with its
 /// storage.
-pub fn refusal(directory: &Path) -> io::Result<Option<String>> {
+pub fn sharing_problem(directory: &Path) -> io::Result<Option<String>> {
     let directory = std::fs::canonicalize(directory)?;
     let is_nfs = u64::try_from(statfs(&directory)?.f_type) == Ok(NFS_MAGIC);
     let mountinfo = std::fs::read("/proc/self/mountinfo")?;
-    Ok(match mount_of(&mountinfo, &directory) {
-        Some(mount) if is_nfs || mount.is_nfs() => nfs_refusal(&mount),
+    Ok(match find_mount(&mountinfo, &directory) {
+        Some(mount) if is_nfs || mount.is_nfs() => nfs_problem(&mount),
         None if is_nfs => Some("cannot determine its NFS mount options".to_owned()),
         _ => None,
     })
@@ -35,17 +35,17 @@ pub fn refusal(directory: &Path) -> io::Result<Option<String>> {
 
 impl Mount {
     fn is_nfs(&self) -> bool {
-        matches!(self.kind.as_str(), "nfs" | "nfs4")
+        matches!(self.fs_type.as_str(), "nfs" | "nfs4")
     }
 
-    fn value(&self, option: &str) -> Option<&str> {
+    fn option_value(&self, option: &str) -> Option<&str> {
         let mut options = self.options.iter();
         options.find_map(|text| text.strip_prefix(option)?.strip_prefix('='))
     }
 }
 
-fn nfs_refusal(mount: &Mount) -> Option<String> {
-    let version = mount.value("vers").or_else(|| mount.value("nfsvers"));
+fn nfs_problem(mount: &Mount) -> Option<String> {
+    let version = mount.option_value("vers").or_else(|| mount.option_value("nfsvers"));
     if version.is_none_or(|version| !version.starts_with('4')) {
         let version = version.unwrap_or("(unknown version)");
         return Some(format!(
@@ -60,7 +60,7 @@ fn nfs_refusal(mount: &Mount) -> Option<String> {
                 .to_owned(),
         );
     }
-    let local = mount.value("local_lock").filter(|local| *local != "none")?;
+    let local = mount.option_value("local_lock").filter(|local| *local != "none")?;
     Some(format!(
         "it is mounted with local_lock={local}, which hides file locks from other hosts: remove \
          that mount option"
@@ -69,7 +69,7 @@ fn nfs_refusal(mount: &Mount) -> Option<String> {
 
 /// The mount that contains a directory: the deepest one, and of several at the same path the last, which hides the
 /// others.
-fn mount_of(mountinfo: &[u8], directory: &Path) -> Option<Mount> {
+fn find_mount(mountinfo: &[u8], directory: &Path) -> Option<Mount> {
     let lines = mountinfo.split(|byte| *byte == b'\n');
     let mounts = lines
         .filter_map(parse)
@@ -86,7 +86,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Some(Mount {
         point: unescape(fields.get(4)?),
-        kind: text(fields.get(dash + 1)?),
+        fs_type: text(fields.get(dash + 1)?),
         options: options.map(text).collect(),
     })
 }
@@ -130,8 +130,8 @@ mod tests {
     #[test]
     fn a_mount_is_refused_for_what_it_says() {
         let check = |directory: &str, expected: Option<&str>| {
-            let mount = mount_of(MOUNTS.as_bytes(), Path::new(directory)).unwrap();
-            let refusal = if mount.is_nfs() { nfs_refusal(&mount) } else { None };
+            let mount = find_mount(MOUNTS.as_bytes(), Path::new(directory)).unwrap();
+            let refusal = if mount.is_nfs() { nfs_problem(&mount) } else { None };
             match (&refusal, expected) {
                 (Some(text), Some(word)) => assert!(text.contains(word), "{directory}: {text}"),
                 (refusal, expected) => assert_eq!(refusal.as_deref(), expected, "{directory}"),
@@ -146,13 +146,13 @@ mod tests {
         check("/mnt/blind", Some("nolock"));
         check("/mnt/what", Some("unknown version"));
         check("/srv/pool", Some("NFS 3"));
-        assert_eq!(mount_of(b"nonsense\n\n1 2 3\n", Path::new("/x")), None);
+        assert_eq!(find_mount(b"nonsense\n\n1 2 3\n", Path::new("/x")), None);
     }
 
     #[test]
     fn a_directory_of_this_machine_may_be_a_pool() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(refusal(directory.path()).unwrap(), None);
-        assert!(refusal(&directory.path().join("gone")).is_err());
+        assert_eq!(sharing_problem(directory.path()).unwrap(), None);
+        assert!(sharing_problem(&directory.path().join("gone")).is_err());
     }
 }

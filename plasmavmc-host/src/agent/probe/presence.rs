@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::mount;
-use super::verdict::{Looked, Sight, Sign};
+use super::verdict::{PeerFile, PoolProbeResult, ProbeStamp};
 
 /// No volume has such a name, because it begins with a dot.
 const DIRECTORY: &str = ".plasmavmc";
@@ -29,7 +29,7 @@ const MAX_FILE_BYTES: u64 = 4096;
 
 /// Content of the file. Later versions may add fields.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Content {
+struct ProbeFileContent {
     host: HostId,
     instance: InstanceNonce,
     writer: Uuid,
@@ -41,17 +41,17 @@ struct Content {
 
 /// This host's file in one pool.
 #[derive(Debug)]
-pub struct Presence {
+pub struct ProbeFile {
     host: HostId,
     instance: InstanceNonce,
     pool: PathBuf,
     writer: Uuid,
     count: u64,
     /// The file, open and locked.
-    held: Option<File>,
+    locked_file: Option<File>,
 }
 
-impl Presence {
+impl ProbeFile {
     pub fn new(host: HostId, instance: InstanceNonce, pool: &Path) -> Self {
         Self {
             host,
@@ -59,38 +59,38 @@ impl Presence {
             pool: pool.to_owned(),
             writer: Uuid::new_v4(),
             count: 0,
-            held: None,
+            locked_file: None,
         }
     }
 
     /// Writes this host's file, and checks those of the others; `expected` are the hosts that should have one.
-    pub fn look(
+    pub fn probe(
         &mut self,
         others: &BTreeSet<HostId>,
         expected: &BTreeSet<HostId>,
         is_proven: bool,
-    ) -> io::Result<Looked> {
-        let looked = self.try_look(others, expected, is_proven);
-        if looked.is_err() {
+    ) -> io::Result<PoolProbeResult> {
+        let result = self.try_probe(others, expected, is_proven);
+        if result.is_err() {
             // The lock may be lost because of the error, so the next check takes it again.
-            self.held = None;
+            self.locked_file = None;
         }
-        looked
+        result
     }
 
-    fn try_look(
+    fn try_probe(
         &mut self,
         others: &BTreeSet<HostId>,
         expected: &BTreeSet<HostId>,
         is_proven: bool,
-    ) -> io::Result<Looked> {
-        if let Some(why) = mount::refusal(&self.pool)? {
-            self.held = None;
-            return Ok(Looked::Refused(why));
+    ) -> io::Result<PoolProbeResult> {
+        if let Some(why) = mount::sharing_problem(&self.pool)? {
+            self.locked_file = None;
+            return Ok(PoolProbeResult::UnsuitableMount(why));
         }
         let directory = self.pool.join(DIRECTORY);
         let own = directory.join(self.host.to_string());
-        let still = self.held.take().filter(|file| is_at(file, &own));
+        let still = self.locked_file.take().filter(|file| is_same_file(file, &own));
         let (file, is_proven) = match still {
             Some(file) => (file, is_proven),
             None => {
@@ -100,17 +100,17 @@ impl Presence {
             }
         };
         // Locks the file even if it is already held: a storage server that was away may have lost the lock.
-        if !lock(&file)? {
-            return Ok(Looked::Occupied);
+        if !try_lock(&file)? {
+            return Ok(PoolProbeResult::OwnFileLocked);
         }
         self.write(&file, is_proven)?;
-        self.held = Some(file);
-        let mut seen = see_all(&directory, others)?;
+        self.locked_file = Some(file);
+        let mut seen = read_peer_files(&directory, others)?;
         if expected.iter().any(|host| !seen.contains_key(host)) {
-            stir(&directory, self.writer)?;
-            seen = see_all(&directory, others)?;
+            invalidate_nfs_cache(&directory, self.writer)?;
+            seen = read_peer_files(&directory, others)?;
         }
-        Ok(Looked::Seen {
+        Ok(PoolProbeResult::Completed {
             is_proven,
             others: seen,
         })
@@ -118,7 +118,7 @@ impl Presence {
 
     fn write(&mut self, file: &File, is_proven: bool) -> io::Result<()> {
         self.count += 1;
-        let content = Content {
+        let content = ProbeFileContent {
             host: self.host,
             instance: self.instance,
             writer: self.writer,
@@ -133,7 +133,7 @@ impl Presence {
 }
 
 /// Whether the open file is still the one at this path: a file system may have been mounted or unmounted there since.
-fn is_at(file: &File, path: &Path) -> bool {
+fn is_same_file(file: &File, path: &Path) -> bool {
     let (Ok(open), Ok(named)) = (file.metadata(), fs::metadata(path)) else {
         return false;
     };
@@ -150,7 +150,7 @@ fn open(directory: &Path, own: &Path) -> io::Result<File> {
     options.open(own)
 }
 
-fn see_all(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<HostId, Sight>> {
+fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<HostId, PeerFile>> {
     let mut seen = BTreeMap::new();
     for host in others {
         match File::open(directory.join(host.to_string())) {
@@ -158,15 +158,15 @@ fn see_all(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<H
             // change.
             Ok(file) => {
                 let content = read(&file)?.filter(|content| content.host == *host);
-                let sight = Sight {
-                    sign: content.map(|content| Sign {
+                let peer_file = PeerFile {
+                    stamp: content.map(|content| ProbeStamp {
                         instance: content.instance,
                         writer: content.writer,
                         count: content.count,
                     }),
                     is_locked: is_locked(&file)?,
                 };
-                seen.insert(*host, sight);
+                seen.insert(*host, peer_file);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -176,20 +176,20 @@ fn see_all(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<H
 }
 
 /// Changes the directory, so that an NFS client reads it again: it caches for up to a minute which files do not exist.
-fn stir(directory: &Path, writer: Uuid) -> io::Result<()> {
+fn invalidate_nfs_cache(directory: &Path, writer: Uuid) -> io::Result<()> {
     let path = directory.join(format!(".{writer}"));
     File::create(&path)?;
     fs::remove_file(&path)
 }
 
 /// `None` if the file is only partly written, or has other content.
-fn read(file: &File) -> io::Result<Option<Content>> {
+fn read(file: &File) -> io::Result<Option<ProbeFileContent>> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     Ok(serde_json::from_slice(&bytes).ok())
 }
 
-fn whole_file(kind: libc::c_int) -> libc::flock {
+fn whole_file_lock(kind: libc::c_int) -> libc::flock {
     libc::flock {
         l_type: kind as i16,
         l_whence: libc::SEEK_SET as i16,
@@ -200,8 +200,8 @@ fn whole_file(kind: libc::c_int) -> libc::flock {
 }
 
 /// Tries to take the lock. Returns whether it is ours now.
-fn lock(file: &File) -> io::Result<bool> {
-    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_WRLCK))) {
+fn try_lock(file: &File) -> io::Result<bool> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file_lock(libc::F_WRLCK))) {
         Ok(_) => Ok(true),
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
         Err(errno) => Err(errno.into()),
@@ -210,9 +210,9 @@ fn lock(file: &File) -> io::Result<bool> {
 
 /// Whether another process holds the lock. Takes no lock.
 fn is_locked(file: &File) -> io::Result<bool> {
-    let mut wanted = whole_file(libc::F_WRLCK);
-    fcntl(file, FcntlArg::F_OFD_GETLK(&mut wanted))?;
-    Ok(wanted.l_type != libc::F_UNLCK as i16)
+    let mut request = whole_file_lock(libc::F_WRLCK);
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut request))?;
+    Ok(request.l_type != libc::F_UNLCK as i16)
 }
 
 #[cfg(test)]

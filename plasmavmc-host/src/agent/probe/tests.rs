@@ -4,7 +4,7 @@ use plasmavmc_types::HostId;
 use uuid::Uuid;
 
 use super::*;
-use crate::agent::Pool;
+use crate::agent::LocalPool;
 
 fn host(number: u128) -> HostId {
     HostId::from_uuid(Uuid::from_u128(number))
@@ -14,14 +14,14 @@ fn nonce(number: u128) -> InstanceNonce {
     InstanceNonce::from_uuid(Uuid::from_u128(number))
 }
 
-fn probes(number: u128, directory: &Path) -> Probes {
-    let pool = |is_shared| Pool {
+fn probes(number: u128, directory: &Path) -> SharedPoolProbes {
+    let pool = |is_shared| LocalPool {
         directory: directory.to_owned(),
         is_shared,
     };
     let name = |name| PoolName::new(name).unwrap();
     let pools = [(name("nas"), pool(true)), (name("own"), pool(false))];
-    Probes::new(
+    SharedPoolProbes::new(
         host(number),
         nonce(number),
         &Pools::new(BTreeMap::from(pools), directory),
@@ -29,20 +29,20 @@ fn probes(number: u128, directory: &Path) -> Probes {
 }
 
 /// The other hosts according to the store, each with the pool.
-fn company(others: &[u128]) -> Alive {
+fn company(others: &[u128]) -> LivePeers {
     let other = |number: &u128| {
-        let other = Other {
+        let other = PoolPeer {
             name: format!("host{number}"),
             instance: nonce(*number),
-            has_it: true,
-            offers_it: false,
+            has_pool: true,
+            offers_shared: false,
         };
         (host(*number), other)
     };
     others.iter().map(other).collect()
 }
 
-fn names(probes: &Probes) -> Vec<String> {
+fn names(probes: &SharedPoolProbes) -> Vec<String> {
     probes.passed().map(ToString::to_string).collect()
 }
 
@@ -50,19 +50,19 @@ fn names(probes: &Probes) -> Vec<String> {
 async fn two_hosts_in_one_directory_offer_it_and_one_alone_does_not() {
     let directory = tempfile::tempdir().unwrap();
     let (mut one, mut two) = (probes(1, directory.path()), probes(2, directory.path()));
-    assert!(!one.look(0, |_, _| company(&[])).await);
+    assert!(!one.check_if_due(0, |_, _| company(&[])).await);
     assert_eq!((names(&one), one.warnings()), (Vec::new(), Vec::new()));
-    assert!(two.look(0, |_, _| company(&[1])).await);
+    assert!(two.check_if_due(0, |_, _| company(&[1])).await);
     assert_eq!(names(&two), ["nas"]);
     // The next check is not due yet; then another host appears.
-    assert!(!one.look(500, |_, _| company(&[])).await);
-    assert!(one.look(1000, |_, _| company(&[2])).await);
+    assert!(!one.check_if_due(500, |_, _| company(&[])).await);
+    assert!(one.check_if_due(1000, |_, _| company(&[2])).await);
     assert_eq!(names(&one), ["nas"]);
     // The proof is written to the pool, so a restarted server has it at once, even if it is alone.
-    one.look(2000, |_, _| company(&[2])).await;
+    one.check_if_due(2000, |_, _| company(&[2])).await;
     drop((one, two));
     let mut again = probes(1, directory.path());
-    assert!(again.look(0, |_, _| company(&[])).await);
+    assert!(again.check_if_due(0, |_, _| company(&[])).await);
     assert_eq!((names(&again), again.warnings()), (vec!["nas".to_owned()], Vec::new()));
 }
 
@@ -72,10 +72,10 @@ async fn a_pool_that_is_gone_is_told_and_not_unshared() {
     let pool = directory.path().join("pool");
     std::fs::create_dir(&pool).unwrap();
     let (mut one, mut two) = (probes(1, &pool), probes(2, &pool));
-    two.look(0, |_, _| company(&[])).await;
-    one.look(0, |_, _| company(&[2])).await;
+    two.check_if_due(0, |_, _| company(&[])).await;
+    one.check_if_due(0, |_, _| company(&[2])).await;
     std::fs::rename(&pool, directory.path().join("away")).unwrap();
-    assert!(one.look(LATER_MS, |_, _| company(&[2])).await);
+    assert!(one.check_if_due(SLOW_INTERVAL_MS, |_, _| company(&[2])).await);
     let warnings = one.warnings();
     assert!(warnings.len() == 1 && warnings[0].contains("nas"), "{warnings:?}");
     assert_eq!(names(&one), ["nas"]);
@@ -83,7 +83,7 @@ async fn a_pool_that_is_gone_is_told_and_not_unshared() {
 
 #[test]
 fn looks_are_frequent_while_others_come_and_rare_otherwise() {
-    let mut pace = Pace::default();
+    let mut pace = ProbeSchedule::default();
     let mut check = |at_ms, is_settled, others: &[u128], expected| {
         assert_eq!(
             pace.is_due(is_settled, &company(others), at_ms),
@@ -92,12 +92,27 @@ fn looks_are_frequent_while_others_come_and_rare_otherwise() {
         );
     };
     check(0, false, &[], true);
-    check(SOON_MS, false, &[], false);
-    check(LATER_MS, false, &[], true);
-    check(LATER_MS + SOON_MS, false, &[2], true);
-    check(LATER_MS + 2 * SOON_MS, true, &[2], false);
-    check(LATER_MS + 2 * SOON_MS, false, &[2], true);
-    check(LATER_MS + HURRIES_MS + 2 * SOON_MS, false, &[2], true);
-    check(LATER_MS + HURRIES_MS + 3 * SOON_MS, false, &[2], false);
-    check(LATER_MS + HURRIES_MS + 3 * SOON_MS, false, &[2, 3], true);
+    check(FAST_INTERVAL_MS, false, &[], false);
+    check(SLOW_INTERVAL_MS, false, &[], true);
+    check(SLOW_INTERVAL_MS + FAST_INTERVAL_MS, false, &[2], true);
+    check(SLOW_INTERVAL_MS + 2 * FAST_INTERVAL_MS, true, &[2], false);
+    check(SLOW_INTERVAL_MS + 2 * FAST_INTERVAL_MS, false, &[2], true);
+    check(
+        SLOW_INTERVAL_MS + FAST_PERIOD_MS + 2 * FAST_INTERVAL_MS,
+        false,
+        &[2],
+        true,
+    );
+    check(
+        SLOW_INTERVAL_MS + FAST_PERIOD_MS + 3 * FAST_INTERVAL_MS,
+        false,
+        &[2],
+        false,
+    );
+    check(
+        SLOW_INTERVAL_MS + FAST_PERIOD_MS + 3 * FAST_INTERVAL_MS,
+        false,
+        &[2, 3],
+        true,
+    );
 }

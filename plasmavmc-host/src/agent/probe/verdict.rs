@@ -23,14 +23,14 @@ use uuid::Uuid;
 
 /// A contradiction has to last this long: other hosts see our files only after their caches expire (NFS: a minute), and
 /// a server that stops holds its locks for a moment.
-pub const LASTS_MS: u64 = 75_000;
+pub const GRACE_PERIOD_MS: u64 = 75_000;
 /// How often a host has to write between checks that found its lock free, until locks count as broken. Twice, because
 /// the content that is read first may be outdated.
-const WRITES: u8 = 2;
+const UNLOCKED_WRITE_THRESHOLD: u8 = 2;
 
 /// What a host writes into its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sign {
+pub struct ProbeStamp {
     pub instance: InstanceNonce,
     /// Identifies one process of the host's server, which holds the lock whenever it writes.
     pub writer: Uuid,
@@ -40,161 +40,174 @@ pub struct Sign {
 
 /// Another host's file, as it was when its lock was tested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sight {
+pub struct PeerFile {
     /// `None` if it cannot be read now.
-    pub sign: Option<Sign>,
+    pub stamp: Option<ProbeStamp>,
     pub is_locked: bool,
 }
 
 /// Result of one check of a pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Looked {
+pub enum PoolProbeResult {
     /// Its mount rules out that it is shared.
-    Refused(String),
+    UnsuitableMount(String),
     /// Another process holds the lock of our own file.
-    Occupied,
-    Seen {
+    OwnFileLocked,
+    Completed {
         /// Our file holds the proof of an earlier check, or of an earlier process.
         is_proven: bool,
-        others: BTreeMap<HostId, Sight>,
+        others: BTreeMap<HostId, PeerFile>,
     },
 }
 
 /// Another live host, according to the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Other {
+pub struct PoolPeer {
     pub name: String,
     pub instance: InstanceNonce,
     /// It has a pool of this name.
-    pub has_it: bool,
+    pub has_pool: bool,
     /// It offers that as shared.
-    pub offers_it: bool,
+    pub offers_shared: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Verdict {
+pub enum SharingStatus {
     /// No other host has it yet.
     #[default]
     Alone,
     /// Other hosts have it, and nothing is proven yet.
-    Open,
+    Unverified,
     Shared,
     /// The reason, and what to do.
     NotShared(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Suspect {
-    sign: Sign,
+struct UnlockedPeer {
+    stamp: ProbeStamp,
     writes: u8,
 }
 
 /// State that is kept from one check to the next.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Memory {
+pub struct SharingVerifier {
     pub is_proven: bool,
-    suspects: BTreeMap<HostId, Suspect>,
+    unlocked_peers: BTreeMap<HostId, UnlockedPeer>,
     /// Hosts that offer the pool but have no file in it, and since when. A host stays here until its file appears, or
     /// it no longer has the pool. Otherwise, two hosts would each stop offering the pool because the other one offers
     /// it, and then both would start again.
-    strangers: BTreeMap<HostId, u64>,
-    occupied_since_ms: Option<u64>,
+    missing_peers: BTreeMap<HostId, u64>,
+    locked_since_ms: Option<u64>,
 }
 
-impl Memory {
+impl SharingVerifier {
     /// Evaluates a check, together with all earlier ones.
-    pub fn learn(&mut self, looked: &Looked, alive: &BTreeMap<HostId, Other>, now_ms: u64) -> Verdict {
-        let sights = match looked {
-            Looked::Refused(why) => {
+    pub fn evaluate(
+        &mut self,
+        result: &PoolProbeResult,
+        alive: &BTreeMap<HostId, PoolPeer>,
+        now_ms: u64,
+    ) -> SharingStatus {
+        let peer_files = match result {
+            PoolProbeResult::UnsuitableMount(why) => {
                 *self = Self::default();
-                return Verdict::NotShared(why.clone());
+                return SharingStatus::NotShared(why.clone());
             }
-            Looked::Occupied => return self.occupied(now_ms),
-            Looked::Seen { is_proven, others } => {
+            PoolProbeResult::OwnFileLocked => return self.on_own_file_locked(now_ms),
+            PoolProbeResult::Completed { is_proven, others } => {
                 self.is_proven = *is_proven;
-                self.occupied_since_ms = None;
+                self.locked_since_ms = None;
                 others
             }
         };
-        self.suspect(sights, alive);
-        self.miss(sights, alive, now_ms);
+        self.track_unlocked_peers(peer_files, alive);
+        self.track_missing_peers(peer_files, alive, now_ms);
         if let Some(why) = self.contradiction(alive, now_ms) {
             self.is_proven = false;
-            return Verdict::NotShared(why);
+            return SharingStatus::NotShared(why);
         }
-        let mut witnesses = sights.iter().filter(|(host, sight)| {
+        let mut witnesses = peer_files.iter().filter(|(host, peer_file)| {
             let instance = alive.get(host).map(|other| other.instance);
-            sight.is_locked && instance.is_some() && sight.sign.map(|sign| sign.instance) == instance
+            peer_file.is_locked && instance.is_some() && peer_file.stamp.map(|stamp| stamp.instance) == instance
         });
         if self.is_proven {
-            return Verdict::Shared;
+            return SharingStatus::Shared;
         }
-        let is_company = alive
+        let has_peers = alive
             .iter()
-            .any(|(host, other)| other.has_it || sights.contains_key(host));
-        match (witnesses.next().is_some() && self.strangers.is_empty(), is_company) {
+            .any(|(host, other)| other.has_pool || peer_files.contains_key(host));
+        match (witnesses.next().is_some() && self.missing_peers.is_empty(), has_peers) {
             (true, _) => {
                 self.is_proven = true;
-                Verdict::Shared
+                SharingStatus::Shared
             }
-            (false, true) => Verdict::Open,
-            (false, false) => Verdict::Alone,
+            (false, true) => SharingStatus::Unverified,
+            (false, false) => SharingStatus::Alone,
         }
     }
 
-    fn occupied(&mut self, now_ms: u64) -> Verdict {
-        let since_ms = *self.occupied_since_ms.get_or_insert(now_ms);
-        match now_ms.saturating_sub(since_ms) >= LASTS_MS {
-            true => Verdict::NotShared(
+    fn on_own_file_locked(&mut self, now_ms: u64) -> SharingStatus {
+        let since_ms = *self.locked_since_ms.get_or_insert(now_ms);
+        match now_ms.saturating_sub(since_ms) >= GRACE_PERIOD_MS {
+            true => SharingStatus::NotShared(
                 "another process has locked this host's file in the pool: each host must have a \
                  unique ID and run only one server"
                     .to_owned(),
             ),
-            false if self.is_proven => Verdict::Shared,
-            false => Verdict::Open,
+            false if self.is_proven => SharingStatus::Shared,
+            false => SharingStatus::Unverified,
         }
     }
 
     /// Updates the list of hosts whose lock is free, and how often they have written since.
-    fn suspect(&mut self, sights: &BTreeMap<HostId, Sight>, alive: &BTreeMap<HostId, Other>) {
-        let before = std::mem::take(&mut self.suspects);
-        for (host, sight) in sights.iter().filter(|(_, sight)| !sight.is_locked) {
-            let is_now = |sign: &Sign| alive.get(host).is_some_and(|other| other.instance == sign.instance);
+    fn track_unlocked_peers(&mut self, peer_files: &BTreeMap<HostId, PeerFile>, alive: &BTreeMap<HostId, PoolPeer>) {
+        let before = std::mem::take(&mut self.unlocked_peers);
+        for (host, peer_file) in peer_files.iter().filter(|(_, peer_file)| !peer_file.is_locked) {
+            let is_now = |stamp: &ProbeStamp| alive.get(host).is_some_and(|other| other.instance == stamp.instance);
             // If a file cannot be read now, its last known content counts.
-            let Some(sign) = sight.sign.or(before.get(host).map(|suspect| suspect.sign)) else {
+            let Some(stamp) = peer_file.stamp.or(before.get(host).map(|suspect| suspect.stamp)) else {
                 continue;
             };
-            if !is_now(&sign) {
+            if !is_now(&stamp) {
                 continue;
             }
-            let known = before.get(host).filter(|known| known.sign.writer == sign.writer);
+            let known = before.get(host).filter(|known| known.stamp.writer == stamp.writer);
             let writes = known.map_or(0, |known| {
-                known.writes.saturating_add((sign.count > known.sign.count).into())
+                known.writes.saturating_add((stamp.count > known.stamp.count).into())
             });
-            self.suspects.insert(*host, Suspect { sign, writes });
+            self.unlocked_peers.insert(*host, UnlockedPeer { stamp, writes });
         }
     }
 
     /// Updates the list of hosts that offer the pool but have no file in it.
-    fn miss(&mut self, sights: &BTreeMap<HostId, Sight>, alive: &BTreeMap<HostId, Other>, now_ms: u64) {
-        self.strangers.retain(|host, _| {
-            let has_it = alive.get(host).is_some_and(|other| other.has_it);
-            has_it && !sights.contains_key(host)
+    fn track_missing_peers(
+        &mut self,
+        peer_files: &BTreeMap<HostId, PeerFile>,
+        alive: &BTreeMap<HostId, PoolPeer>,
+        now_ms: u64,
+    ) {
+        self.missing_peers.retain(|host, _| {
+            let has_it = alive.get(host).is_some_and(|other| other.has_pool);
+            has_it && !peer_files.contains_key(host)
         });
         let missing = alive
             .iter()
-            .filter(|(host, other)| other.offers_it && !sights.contains_key(host));
+            .filter(|(host, other)| other.offers_shared && !peer_files.contains_key(host));
         for (host, _) in missing {
-            self.strangers.entry(*host).or_insert(now_ms);
+            self.missing_peers.entry(*host).or_insert(now_ms);
         }
     }
 
-    fn contradiction(&self, alive: &BTreeMap<HostId, Other>, now_ms: u64) -> Option<String> {
+    fn contradiction(&self, alive: &BTreeMap<HostId, PoolPeer>, now_ms: u64) -> Option<String> {
         let names = |hosts: BTreeSet<&HostId>| {
             let names = hosts.into_iter().filter_map(|host| alive.get(host));
             names.map(|other| other.name.as_str()).collect::<Vec<_>>().join(", ")
         };
-        let refuted = self.suspects.iter().filter(|(_, suspect)| suspect.writes >= WRITES);
+        let refuted = self
+            .unlocked_peers
+            .iter()
+            .filter(|(_, suspect)| suspect.writes >= UNLOCKED_WRITE_THRESHOLD);
         let refuted: BTreeSet<&HostId> = refuted.map(|(host, _)| host).collect();
         if !refuted.is_empty() {
             return Some(format!(
@@ -203,14 +216,14 @@ impl Memory {
                 names(refuted)
             ));
         }
-        let strangers = self.strangers.iter();
-        let strangers = strangers.filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) >= LASTS_MS);
-        let strangers: BTreeSet<&HostId> = strangers.map(|(host, _)| host).collect();
-        (!strangers.is_empty()).then(|| {
+        let missing = self.missing_peers.iter();
+        let missing = missing.filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) >= GRACE_PERIOD_MS);
+        let missing: BTreeSet<&HostId> = missing.map(|(host, _)| host).collect();
+        (!missing.is_empty()).then(|| {
             format!(
                 "the pool with this name on {} is a different directory: check that it is mounted \
                  on both hosts, or rename one of the pools",
-                names(strangers)
+                names(missing)
             )
         })
     }

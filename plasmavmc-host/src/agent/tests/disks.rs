@@ -8,8 +8,8 @@ use std::time::Instant;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::Transaction;
 use plasmavmc_types::{
-    BackingImage, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind, PoolName, PowerWanted, ShortName, VmId,
-    VmRecord,
+    BackingImage, DesiredPower, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind, PoolName, ShortName,
+    VmId, VmRecord,
 };
 use uuid::Uuid;
 
@@ -50,7 +50,7 @@ pub(super) async fn stop(place: &Place, vm: VmId) {
 
 async fn start(place: &Place, vm: VmId) {
     place
-        .want(vm, |record| record.with_power(PowerWanted::On).unwrap())
+        .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
         .await;
 }
 
@@ -140,8 +140,8 @@ fn nothing_is_removed_from_a_pool_that_hangs_until_it_answers() {
         let hangs = provisioner.storage.hang(&place.pool());
         let volumes = BTreeSet::from([disk("root").own_volume().unwrap()]);
         let refused = provisioner.remove_disks(vm, volumes.clone()).await.unwrap_err();
-        assert!(matches!(refused, StartError::Silent(_)), "{refused}");
-        provisioner.forget(vm, true).await;
+        assert!(matches!(refused, StartError::StorageUnresponsive(_)), "{refused}");
+        provisioner.remove_vm_files(vm, true).await;
         assert!(file.exists());
 
         drop(hangs);
@@ -151,7 +151,7 @@ fn nothing_is_removed_from_a_pool_that_hangs_until_it_answers() {
         }
         assert!(!file.exists());
         fs::write(&file, "").unwrap();
-        provisioner.forget(vm, true).await;
+        provisioner.remove_vm_files(vm, true).await;
         assert!(!file.exists());
     });
 }
@@ -206,7 +206,7 @@ fn a_disk_that_was_kept_goes_to_the_first_vm_that_asks_for_it() {
         until_failed(&place, heir("early").await, "VM old: that VM still exists").await;
         place.want(old, |record| record.delete().unwrap().keeping_disks()).await;
         // Does what the controller would do, which does not run here.
-        place.write(Transaction::new().forget_vm(old, &place.vm(old))).await;
+        place.write(Transaction::new().purge_vm(old, &place.vm(old))).await;
 
         let first = heir("first").await;
         place.until_running(first).await;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use plasmavmc_kvm::channel::Watched;
+use plasmavmc_kvm::channel::ConsoleChunk;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackingImage, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind,
-    OperationState, PauseCause, PoolName, PowerWanted, ShortName, VmRecord,
+    AgentHealth, AgentPolicy, BackingImage, DesiredPower, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind,
+    OperationState, PauseCause, PoolName, ShortName, VmRecord,
 };
 use rustix::process::test_kill_process;
 
@@ -31,7 +31,7 @@ fn a_vm_is_created_paused_resumed_and_stopped_by_force() {
         let pause = place.ask(vm, OperationKind::Pause, SOON).await;
         assert_eq!(place.until_ended(pause, SOON).await.state, OperationState::Done);
         let paused = ObservedState::Paused {
-            cause: PauseCause::Asked,
+            cause: PauseCause::Requested,
         };
         place.until_state(vm, |state| *state == paused, SOON).await;
         let resume = place.ask(vm, OperationKind::Resume, SOON).await;
@@ -47,11 +47,11 @@ fn a_vm_is_created_paused_resumed_and_stopped_by_force() {
             .until_state(vm, |state| *state == ObservedState::Stopped, SOON)
             .await;
         assert_eq!(status.process, None);
-        assert_eq!(place.vm(vm).record.unwrap().value.power(), PowerWanted::Off);
+        assert_eq!(place.vm(vm).record.unwrap().value.power(), DesiredPower::Off);
         assert!(test_kill_process(pid_of(&running)).is_err(), "its process is left");
 
         place
-            .want(vm, |record| record.with_power(PowerWanted::On).unwrap())
+            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
             .await;
         place.until_running(vm).await;
         place.want(vm, |record| record.delete().unwrap()).await;
@@ -76,7 +76,7 @@ fn a_guest_that_starts_paused_waits_to_be_resumed_also_through_another_server() 
             matches!(
                 state,
                 ObservedState::Paused {
-                    cause: PauseCause::Asked
+                    cause: PauseCause::Requested
                 }
             )
         };
@@ -108,7 +108,7 @@ fn a_guest_that_does_not_power_off_fails_the_stop_and_runs_on() {
         assert_eq!(error.reason, "GUEST_DID_NOT_POWER_OFF", "{error}");
         let is_on = |view: &plasmavmc_core::view::ClusterView| {
             let vm = view.vms.get(&vm)?;
-            (vm.record.as_ref()?.value.power() == PowerWanted::On).then_some(())
+            (vm.record.as_ref()?.value.power() == DesiredPower::On).then_some(())
         };
         place.until("wanted on", SOON, is_on).await;
         let status = place.until_running(vm).await;
@@ -139,7 +139,7 @@ fn a_silent_agent_fails_the_stop_at_once_and_changes_nothing() {
             begun.elapsed()
         );
         let record = place.vm(vm).record.unwrap().value;
-        assert_eq!((record.power(), record.generation().get()), (PowerWanted::On, 1));
+        assert_eq!((record.power(), record.generation().get()), (DesiredPower::On, 1));
         agent.stop().await;
     });
 }
@@ -198,7 +198,7 @@ fn volumes_that_are_missing_are_made_and_kept() {
         place.until_ended(stop, SOON).await;
         std::fs::write(file("vm-data"), vec![7; 8 << 20]).unwrap();
         place
-            .want(vm, |record| record.with_power(PowerWanted::On).unwrap())
+            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
             .await;
         place.until_running(vm).await;
         assert_eq!(std::fs::read(file("vm-data")).unwrap()[0], 7, "a disk was made anew");
@@ -233,7 +233,7 @@ fn a_guest_with_an_agent_is_ready_restarted_rebooted_and_stopped_gracefully() {
         };
         place.until("telling of the kernel", SOON, tells).await;
         let mut console = agent.consoles().attach(vm).unwrap();
-        let Some(Watched::Bytes(history)) = console.next().await else {
+        let Some(ConsoleChunk::Bytes(history)) = console.next().await else {
             panic!("the console shows nothing")
         };
         assert!(!history.is_empty());

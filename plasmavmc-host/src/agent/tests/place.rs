@@ -9,13 +9,13 @@ use chainfire::kv::Kv;
 use chainfire::kv::memory::MemoryKv;
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
 use plasmavmc_disks::images;
-use plasmavmc_disks::images::Images;
+use plasmavmc_disks::images::ImageManager;
 use plasmavmc_disks::pools::Pools;
-use plasmavmc_disks::pools::storage::Storage;
-use plasmavmc_identity::{Authority, connects_to};
-use plasmavmc_kvm::accel::Wanted;
+use plasmavmc_disks::pools::storage::StorageMonitor;
+use plasmavmc_identity::{Authority, pinned_client_config};
+use plasmavmc_kvm::accel::AccelSetting;
 use plasmavmc_kvm::guard_client::GuardClient;
-use plasmavmc_kvm::machine::Host;
+use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_kvm::qemu::Qemu;
 use plasmavmc_storage::catalogue::Catalogue;
 use plasmavmc_store::clock::wall_ms;
@@ -30,11 +30,11 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::agent::claims::Claimant;
-use crate::agent::hardware::Hardware;
-use crate::agent::instance::{Instance, boot_id};
-use crate::agent::networks::Networks;
-use crate::agent::prepare::{Prepares, Provisioner};
-use crate::agent::{AgentConfig, AgentParts, HostAgent, Pool};
+use crate::agent::hardware::HardwareIds;
+use crate::agent::instance::{HostInstance, boot_id};
+use crate::agent::networks::HostNetworks;
+use crate::agent::prepare::{Provisioner, ProvisionerDeps};
+use crate::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool};
 
 pub const SOON: Duration = Duration::from_secs(20);
 const END: Duration = Duration::from_secs(20);
@@ -115,7 +115,7 @@ impl Place {
             vec!["127.0.0.1:50051".parse().unwrap()],
         );
         let cache = Cache::start(Arc::clone(&kv), stop.clone());
-        cache.listed(SOON).await.unwrap();
+        cache.wait_until_loaded(SOON).await.unwrap();
         let place = Self {
             directory,
             host,
@@ -140,7 +140,7 @@ impl Place {
     /// Starts the host agent with a shared or a local pool, in a cluster with this many voters.
     pub async fn agent_of(&self, is_shared: bool, voters: usize) -> HostAgent {
         let (kvm, config) = self.set_up(is_shared).await;
-        let parts = AgentParts {
+        let parts = HostAgentDeps {
             host: self.host,
             kv: Arc::clone(&self.kv),
             cache: self.cache.clone(),
@@ -154,23 +154,23 @@ impl Place {
         HostAgent::start(parts).await.unwrap()
     }
 
-    async fn set_up(&self, is_shared: bool) -> (Arc<Host>, AgentConfig) {
-        let kvm = Arc::new(Host {
+    async fn set_up(&self, is_shared: bool) -> (Arc<Hypervisor>, AgentConfig) {
+        let kvm = Arc::new(Hypervisor {
             vms: self.vms(),
             guard_client: GuardClient::new(self.directory.join("guard"), guard_binary()),
             qemu: Qemu::find(None).await.unwrap(),
             run_as: None,
             cgroup: None,
         });
-        let pool = Pool {
+        let pool = LocalPool {
             directory: self.pool(),
             is_shared,
         };
         let config = AgentConfig {
             pools: BTreeMap::from([(PoolName::new("default").unwrap(), pool)]),
-            accelerator: Wanted::Tcg,
-            files: vec!["/".into()],
-            ..AgentConfig::at(&self.directory)
+            accelerator: AccelSetting::Tcg,
+            allowed_dirs: vec!["/".into()],
+            ..AgentConfig::with_state_dir(&self.directory)
         };
         (kvm, config)
     }
@@ -178,28 +178,28 @@ impl Place {
     /// The provisioner of a host agent, without the agent.
     pub async fn provisioner(&self) -> Provisioner {
         let (kvm, config) = self.set_up(false).await;
-        let instance = Instance::load(&config.instance, boot_id().unwrap(), Hardware::own()).unwrap();
+        let instance = HostInstance::load(&config.instance_file, boot_id().unwrap(), HardwareIds::detect()).unwrap();
         let claimant = Claimant {
             host: self.host,
             instance,
         };
-        let directory = config.state.join("networks");
-        let (networks, _) = Networks::start(self.host, self.cache.clone(), directory, self.stop.clone());
-        let pools = Arc::new(Pools::new(config.pools.clone(), &config.state));
-        let images = Images::start(images::Parts {
+        let directory = config.state_dir.join("networks");
+        let (networks, _) = HostNetworks::start(self.host, self.cache.clone(), directory, self.stop.clone());
+        let pools = Arc::new(Pools::new(config.pools.clone(), &config.state_dir));
+        let images = ImageManager::start(images::ImageManagerDeps {
             host: self.host,
             kv: Arc::clone(&self.kv),
             cache: self.cache.clone(),
             pools: Arc::clone(&pools),
-            storage: Storage::default(),
+            storage: StorageMonitor::default(),
             qemu_img: "qemu-img".into(),
             catalogue: Catalogue::load(None).unwrap(),
             tls: tls(),
             stop: self.stop.clone(),
         });
-        let parts = Prepares {
+        let parts = ProvisionerDeps {
             pools,
-            storage: Storage::default(),
+            storage: StorageMonitor::default(),
             networks,
             images,
         };
@@ -219,7 +219,7 @@ impl Place {
 
     pub async fn write(&self, write: Transaction) -> u64 {
         let revision = commit(&*self.kv, write).await.unwrap().revision;
-        self.cache.reached(revision, SOON).await.unwrap();
+        self.cache.wait_for_revision(revision, SOON).await.unwrap();
         revision
     }
 
@@ -287,7 +287,7 @@ impl Place {
                 .expect(Key::VmRecord(vm), record.revision)
                 .put(change(&record.value));
             if let Ok(committed) = commit(&*self.kv, write).await {
-                return self.cache.reached(committed.revision, SOON).await.unwrap();
+                return self.cache.wait_for_revision(committed.revision, SOON).await.unwrap();
             }
         }
     }
@@ -337,7 +337,7 @@ impl Place {
     pub async fn until_ended(&self, operation: OperationId, within: Duration) -> Operation {
         let look = |view: &ClusterView| {
             let operation = &view.operations.get(&operation)?.value;
-            operation.is_ended().then(|| operation.clone())
+            operation.is_finished().then(|| operation.clone())
         };
         self.until("ended", within, look).await
     }
@@ -417,7 +417,7 @@ impl Drop for Place {
 /// A VM without an operating system, as small as QEMU accepts.
 /// For connections to other servers, which there are not.
 fn tls() -> Arc<ClientConfig> {
-    connects_to(Authority::generate().unwrap().fingerprint()).unwrap()
+    pinned_client_config(Authority::generate().unwrap().fingerprint()).unwrap()
 }
 
 pub fn small(name: &str) -> VmSpec {

@@ -7,15 +7,15 @@ use plasmavmc_disks::pools::Pools;
 use plasmavmc_guard::client::Client;
 use plasmavmc_store::{Entry, Transaction};
 use plasmavmc_types::{
-    BootId, Capacity, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HeartbeatSequence, HostFacts,
-    HostId, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName, PowerWanted, Session,
+    BootId, Capacity, DesiredPower, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HeartbeatSequence,
+    HostId, HostInfo, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName, Session,
     SessionState, ShortName, Usage, VmId,
 };
 use uuid::Uuid;
 
 use super::place::{Place, SOON, at_a_place, small_with};
-use crate::agent::Pool;
-use crate::agent::probe::Probes;
+use crate::agent::LocalPool;
+use crate::agent::probe::SharedPoolProbes;
 
 fn pool() -> PoolName {
     PoolName::new("default").unwrap()
@@ -23,7 +23,7 @@ fn pool() -> PoolName {
 
 /// Another live host that offers the pool, with its file in it. The lock of the file is released when the result is
 /// dropped.
-async fn neighbour(place: &Place) -> Probes {
+async fn neighbour(place: &Place) -> SharedPoolProbes {
     let host = HostId::from_uuid(Uuid::new_v4());
     let (instance, boot_id) = (
         InstanceNonce::from_uuid(Uuid::new_v4()),
@@ -46,10 +46,10 @@ async fn neighbour(place: &Place) -> Probes {
         failover_ms: 6000,
         capacity: Capacity { vcpus: 1, memory_mb: 1 },
         usage: Usage::default(),
-        facts: HostFacts {
+        facts: HostInfo {
             pools: vec![pool()],
             shared_pools: vec![pool()],
-            ..HostFacts::default()
+            ..HostInfo::default()
         },
     });
     let write = Transaction::new()
@@ -57,13 +57,13 @@ async fn neighbour(place: &Place) -> Probes {
         .create(Entry::Session(host, session))
         .create(Entry::Heartbeat(host, heartbeat.unwrap()));
     place.write(write).await;
-    let settings = Pool {
+    let settings = LocalPool {
         directory: place.pool(),
         is_shared: true,
     };
     let pools = Pools::new(BTreeMap::from([(pool(), settings)]), &place.directory);
-    let mut probes = Probes::new(host, instance, &pools);
-    probes.look(0, |_, _| BTreeMap::new()).await;
+    let mut probes = SharedPoolProbes::new(host, instance, &pools);
+    probes.check_if_due(0, |_, _| BTreeMap::new()).await;
     probes
 }
 
@@ -95,7 +95,7 @@ fn a_leased_vm_is_claimed_beside_its_disks_and_waits_below_a_higher_claim() {
         place.until_ended(stop, SOON).await;
         std::fs::write(claims.join("2"), "").unwrap();
         place
-            .want(vm, |record| record.with_power(PowerWanted::On).unwrap())
+            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
             .await;
         let waits = |view: &plasmavmc_core::view::ClusterView| {
             let status = &view.vms.get(&vm)?.status.as_ref()?.value;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_types::{Disk, PowerWanted, VmSpec};
+use plasmavmc_types::{DesiredPower, Disk, VmSpec};
 
 use super::disks::{disk, stop, until_without_volumes};
 use super::place::{Place, SOON, at_a_place, small_with};
@@ -40,7 +40,7 @@ fn a_tpm_outlives_the_server_and_ends_with_its_qemu() {
         stop(&place, vm).await;
         until_without_tpm(&place).await;
         place
-            .want(vm, |record| record.with_power(PowerWanted::On).unwrap())
+            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
             .await;
         place.until_running(vm).await;
         assert_eq!(place.tpms().len(), 1);
@@ -58,18 +58,18 @@ fn the_state_of_a_tpm_goes_to_the_vm_that_takes_over_the_disk() {
         let host = place.provisioner().await;
         let mut start = first_start(Vec::new());
         start.spec = with_tpm(Vec::new());
-        let refused = host.tpm_state(&start).await.unwrap_err().to_string();
+        let refused = host.ensure_tpm_state(&start).await.unwrap_err().to_string();
         assert!(refused.contains("requires a disk in a pool"), "{refused}");
         start.spec = with_tpm(vec![disk("root")]);
-        let state = host.tpm_state(&start).await.unwrap().unwrap();
+        let state = host.ensure_tpm_state(&start).await.unwrap().unwrap();
         std::fs::write(state.join("key"), "").unwrap();
-        assert_eq!(host.tpm_state(&start).await.unwrap(), Some(state));
+        assert_eq!(host.ensure_tpm_state(&start).await.unwrap(), Some(state));
 
         let mut kept = disk("root");
         kept.kept_from = Some(start.id);
         let mut heir = first_start(Vec::new());
         heir.spec = with_tpm(vec![kept]);
-        let taken = host.tpm_state(&heir).await.unwrap().unwrap();
+        let taken = host.ensure_tpm_state(&heir).await.unwrap().unwrap();
         assert!(taken.join("key").exists());
     });
 }

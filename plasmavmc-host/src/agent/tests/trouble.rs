@@ -6,8 +6,8 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_store::{Entry, Key, Transaction};
 use plasmavmc_types::{
-    CpuModel, DirectBoot, Disk, DiskLocation, Exit, HostId, ObservedState, OperationState, Placement, RestartPolicy,
-    ShortName, VmId,
+    CpuModel, DirectBoot, Disk, DiskLocation, HostId, ObservedState, OperationState, Placement, QemuExit,
+    RestartPolicy, ShortName, VmId,
 };
 use rustix::process::{Signal, kill_process, test_kill_process};
 use uuid::Uuid;
@@ -36,7 +36,7 @@ fn a_qemu_that_is_killed_is_restarted_and_a_crash_loop_ends() {
             "it took {:?}",
             begun.elapsed()
         );
-        assert_eq!(down.last_exit, Some(Exit::Signal(9)));
+        assert_eq!(down.last_exit, Some(QemuExit::Signal(9)));
         assert_eq!(down.crashes_at_ms.len(), 1);
         let second = place.until_running(vm).await;
         assert_ne!(second.process, first.process);
@@ -118,7 +118,7 @@ fn a_vm_that_was_placed_elsewhere_is_killed_and_an_orphan_is_not() {
         };
         tokio::time::timeout(SOON, gone).await.unwrap();
         let vm = place.vm(orphan);
-        let forget = Transaction::new().forget_vm(orphan, &vm);
+        let forget = Transaction::new().purge_vm(orphan, &vm);
         place.write(forget).await;
         let warned = |view: &ClusterView| {
             let heartbeat = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value;

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::disks::{disk, stop, until_without_volumes};
 use super::place::{Place, at_a_place, small_with};
-use crate::agent::prepare::{Provisioner, Start};
+use crate::agent::prepare::{Provisioner, StartAttempt};
 
 fn uefi(disks: Vec<Disk>) -> VmSpec {
     small_with("db", |fields| {
@@ -20,14 +20,14 @@ fn uefi(disks: Vec<Disk>) -> VmSpec {
     })
 }
 
-pub(super) fn first_start(disks: Vec<Disk>) -> Start {
-    Start {
+pub(super) fn first_start(disks: Vec<Disk>) -> StartAttempt {
+    StartAttempt {
         id: VmId::from_uuid(Uuid::new_v4()),
         attempt: AttemptId::from_uuid(Uuid::new_v4()),
         leased: None,
         generation: Generation::FIRST,
         spec: uefi(disks),
-        made: BTreeSet::new(),
+        created_volumes: BTreeSet::new(),
     }
 }
 
@@ -44,8 +44,8 @@ async fn host(place: &Place) -> Provisioner {
 }
 
 /// Checks where the variables of a VM are, and what is in them.
-async fn check(host: &Provisioner, start: &Start, file: PathBuf, text: &str) {
-    assert_eq!(host.uefi_vars(start).await.unwrap().as_ref(), Some(&file));
+async fn check(host: &Provisioner, start: &StartAttempt, file: PathBuf, text: &str) {
+    assert_eq!(host.ensure_uefi_vars(start).await.unwrap().as_ref(), Some(&file));
     assert_eq!(fs::read_to_string(&file).unwrap(), text);
 }
 
@@ -57,9 +57,9 @@ fn boot_entries_are_there_on_every_host_that_has_the_disk() {
         let file = place.pool().join(format!("uefi-vars.{}", start.id));
         check(&host, &start, file.clone(), "empty").await;
         fs::write(&file, "entry").unwrap();
-        start.made = start.spec.own_volumes();
+        start.created_volumes = start.spec.own_volumes();
         // Another host shares only the pool.
-        host.config.state = place.directory.join("other-host");
+        host.config.state_dir = place.directory.join("other-host");
         check(&host, &start, file.clone(), "entry").await;
         // The VM starts although they are lost.
         fs::remove_file(&file).unwrap();
@@ -72,7 +72,7 @@ fn boot_entries_move_to_the_first_disk_and_to_the_vm_that_takes_it_over() {
     at_a_place(async |place| {
         let host = host(&place).await;
         let mut start = first_start(Vec::new());
-        let on_host = host.uefi_vars_of(start.id);
+        let on_host = host.local_uefi_vars_path(start.id);
         check(&host, &start, on_host.clone(), "empty").await;
         fs::write(&on_host, "entry").unwrap();
         start.spec = uefi(vec![disk("root")]);
@@ -97,7 +97,7 @@ fn a_vm_boots_with_the_variables_beside_its_disk_and_they_are_deleted_with_it() 
         place.until_running(vm).await;
         let file = place.pool().join(format!("uefi-vars.{vm}"));
         let pool = disk("root").own_volume().unwrap().pool;
-        let (vars, _) = Volume::of_file(&pool, &format!("uefi-vars.{vm}")).unwrap();
+        let (vars, _) = Volume::from_file_name(&pool, &format!("uefi-vars.{vm}")).unwrap();
         let refused = agent.volumes().has_unused(&vars, vm).await.unwrap_err();
         assert!(refused.to_string().contains("in use by another process"), "{refused}");
         stop(&place, vm).await;

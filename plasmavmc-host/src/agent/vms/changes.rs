@@ -2,42 +2,43 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::reconcile::Observed;
-use plasmavmc_core::session::Rights;
+use plasmavmc_core::reconcile::MachinePhase;
+use plasmavmc_core::session::HostRights;
 use plasmavmc_core::stored::Changed;
-use plasmavmc_store::{Change, Key, task};
+use plasmavmc_store::{CacheChange, Key, task};
 use plasmavmc_types::{VmId, VmRecord};
 
-use super::Vms;
-use super::entry::Entry;
+use super::VmManager;
+use super::entry::VmEntry;
 
-impl Vms {
-    pub(super) fn note_changes(&mut self, batch: &[Change]) {
+impl VmManager {
+    pub(super) fn on_store_changes(&mut self, batch: &[CacheChange]) {
         let mut is_about_vms = false;
         for change in batch {
             match &change.key {
-                Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) | Key::Migration(vm) => {
+                Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Replicas(vm) | Key::Migration(vm) => {
                     self.dirty.insert(*vm);
                     is_about_vms = true;
-                    if let Some(record) = last_of(change) {
-                        let (provisioner, vm) = (Arc::clone(&self.parts.provisioner), *vm);
-                        let gives_up_disks = record.gives_up_disks();
-                        self.tasks
-                            .spawn(task::boxed(async move { provisioner.forget(vm, gives_up_disks).await }));
+                    if let Some(record) = removed_tombstone(change) {
+                        let (provisioner, vm) = (Arc::clone(&self.deps.provisioner), *vm);
+                        let gives_up_disks = record.deletes_disks();
+                        self.tasks.spawn(task::boxed(async move {
+                            provisioner.remove_vm_files(vm, gives_up_disks).await
+                        }));
                     }
                 }
                 Key::Operation(_) => {
-                    if let Some(Changed::Operation(_, before, after)) = change.told() {
+                    if let Some(Changed::Operation(_, before, after)) = change.typed() {
                         let operations = before.into_iter().chain(after);
                         self.dirty.extend(operations.filter_map(|operation| operation.vm()));
                     }
                 }
-                Key::Session(host) if *host == self.parts.host => self.mark_all(),
+                Key::Session(host) if *host == self.deps.host => self.mark_all_dirty(),
                 // The copies on that host may have been lost, or can be brought back.
-                Key::Session(_) => self.dirty.extend(self.parts.keepers.vms()),
+                Key::Session(_) => self.dirty.extend(self.deps.keepers.vms()),
                 // The records of other hosts matter too: whether VMs are leased depends on which hosts could run them.
-                Key::HostRecord(_) => self.mark_all(),
-                Key::Heartbeat(_) if opens_other_things(change) => self.mark_all(),
+                Key::HostRecord(_) => self.mark_all_dirty(),
+                Key::Heartbeat(_) if storage_access_changed(change) => self.mark_all_dirty(),
                 _ => {}
             }
         }
@@ -46,21 +47,21 @@ impl Vms {
         }
     }
 
-    pub(super) fn note_rights(&mut self, rights: Rights) {
+    pub(super) fn on_rights_changed(&mut self, rights: HostRights) {
         let before = std::mem::replace(&mut self.rights, rights);
         if rights.lease != before.lease {
-            self.mark_frozen();
+            self.mark_frozen_dirty();
         }
         if rights.session != before.session {
-            self.mark_all();
+            self.mark_all_dirty();
         }
     }
 
     /// Marks frozen VMs, which wait for a lease.
-    fn mark_frozen(&mut self) {
-        let is_frozen = |entry: &Entry| {
-            let seen = entry.holding.as_ref().map(|holding| holding.seen.observed);
-            seen == Some(Observed::Frozen)
+    fn mark_frozen_dirty(&mut self) {
+        let is_frozen = |entry: &VmEntry| {
+            let seen = entry.tracked.as_ref().map(|holding| holding.state.observed);
+            seen == Some(MachinePhase::Frozen)
         };
         let frozen = self.entries.iter().filter(|(_, entry)| is_frozen(entry));
         let frozen: Vec<VmId> = frozen.map(|(vm, _)| *vm).collect();
@@ -68,22 +69,22 @@ impl Vms {
     }
 
     /// Marks all VMs that are on this host, or should be.
-    pub(super) fn mark_all(&mut self) {
-        let host = self.parts.host;
-        let placed: Vec<VmId> = self.parts.cache.read(|view| {
+    pub(super) fn mark_all_dirty(&mut self) {
+        let host = self.deps.host;
+        let placed: Vec<VmId> = self.deps.cache.read(|view| {
             let vms = view.vms.iter();
-            let here = vms.filter(|(_, vm)| vm.concerns(host));
+            let here = vms.filter(|(_, vm)| vm.involves_host(host));
             here.map(|(vm, _)| *vm).collect()
         });
         self.dirty.extend(placed);
         self.dirty.extend(self.entries.keys());
-        self.dirty.extend(self.parts.keepers.vms());
+        self.dirty.extend(self.deps.keepers.vms());
     }
 }
 
 /// Whether a host reports other shared pools or other files than before.
-fn opens_other_things(change: &Change) -> bool {
-    match change.told() {
+fn storage_access_changed(change: &CacheChange) -> bool {
+    match change.typed() {
         Some(Changed::Heartbeat(_, Some(before), Some(after))) => {
             let (before, after) = (&before.facts, &after.facts);
             before.shared_pools != after.shared_pools || before.files != after.files
@@ -94,8 +95,8 @@ fn opens_other_things(change: &Change) -> bool {
 
 /// Returns the tombstone that this change removed. It is removed only when nothing of its VM can run any more. A record
 /// that is merely missing proves nothing.
-fn last_of(change: &Change) -> Option<&VmRecord> {
-    match change.told() {
+fn removed_tombstone(change: &CacheChange) -> Option<&VmRecord> {
+    match change.typed() {
         Some(Changed::VmRecord(_, Some(record), None)) if record.is_deleted() => Some(record),
         _ => None,
     }

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use plasmavmc_core::reconcile::{Doing, Here, HostAction, LaunchFailure, LaunchFailureKind};
+use plasmavmc_core::reconcile::{HostAction, HostSnapshot, LaunchFailure, LaunchFailureKind, MachineActivity};
 use plasmavmc_disks::pools::storage;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{AttemptId, Disk, VmId, VmStatus, Volume};
 
-use super::devices::without_volumes;
-use super::work::{Failed, News};
-use super::{Vms, work};
-use crate::agent::prepare::Start;
+use super::devices::failed_disk_additions;
+use super::work::{FailedStart, HostEvent};
+use super::{VmManager, work};
+use crate::agent::prepare::StartAttempt;
 
-impl Vms {
-    pub(super) fn make_disks(&mut self, mut start: Start, status: &VmStatus) {
+impl VmManager {
+    pub(super) fn create_disks(&mut self, mut start: StartAttempt, status: &VmStatus) {
         let (vm, attempt, generation) = (start.id, start.attempt, start.generation);
         let runs = self.machine_of(vm, attempt).is_some();
         if runs {
@@ -28,29 +28,32 @@ impl Vms {
                 Err(error) => tracing::warn!(%vm, %error, "cannot determine which disks are new"),
             }
         }
-        let number = self.begin(vm, Doing::MakeDisks);
-        let places = storage::below(&start.spec, self.parts.provisioner.pools());
+        let action_id = self.begin_action(vm, MachineActivity::CreateDisks);
+        let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
         let entry = self.entries.entry(vm).or_default();
         entry.launch_failed = None;
-        entry.places = places;
+        entry.locations = locations;
         let volumes = status.volumes_with(start.spec.own_volumes());
-        let (provisioner, room) = (Arc::clone(&self.parts.provisioner), Arc::clone(&self.launches));
+        let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         self.spawn(async move {
-            let made = work::make_disks(provisioner, room, start.clone()).await;
+            let made = work::create_disks(provisioner, permits, start.clone()).await;
             match made {
                 Err(failed) if runs => {
-                    let unchanged = without_volumes(&start, &failed);
-                    News::Device {
+                    let failed_changes = failed_disk_additions(&start, &failed);
+                    HostEvent::DevicesChanged {
                         vm,
-                        number,
+                        action_id,
                         generation,
-                        changes: unchanged.iter().map(|unchanged| unchanged.change.clone()).collect(),
-                        unchanged,
+                        changes: failed_changes
+                            .iter()
+                            .map(|failed_changes| failed_changes.change.clone())
+                            .collect(),
+                        failed_changes,
                     }
                 }
-                made => News::Disks {
+                made => HostEvent::VolumesChanged {
                     vm,
-                    number,
+                    action_id,
                     outcome: (attempt, made.map(|()| volumes)),
                 },
             }
@@ -58,20 +61,24 @@ impl Vms {
     }
 
     /// Handles the result of creating or removing volumes.
-    pub(super) fn note_disks(&mut self, vm: VmId, (attempt, result): (AttemptId, Result<BTreeSet<Volume>, Failed>)) {
+    pub(super) fn on_volumes_changed(
+        &mut self,
+        vm: VmId,
+        (attempt, result): (AttemptId, Result<BTreeSet<Volume>, FailedStart>),
+    ) {
         match result {
             Ok(volumes) => self.entries.entry(vm).or_default().volumes = Some((attempt, volumes)),
             Err(failed) => {
-                self.launch_failed(vm, failed);
-                self.rest(vm);
+                self.on_launch_failed(vm, failed);
+                self.back_off(vm);
             }
         }
     }
 
     /// Removes a deleted volume from the status of its VM, if the VM is on this host.
     pub(super) fn forget_volume(&mut self, vm: VmId, volume: &Volume) {
-        let host = self.parts.host;
-        let known = self.parts.cache.read(|view| {
+        let host = self.deps.host;
+        let known = self.deps.cache.read(|view| {
             let stored = view.vms.get(&vm)?;
             stored.placement.as_ref().filter(|at| at.value.host == host)?;
             let status = &stored.current_status()?.value;
@@ -84,31 +91,31 @@ impl Vms {
         }
     }
 
-    pub(super) fn remove_disks(&mut self, vm: VmId, attempt: AttemptId, here: &Here) {
-        let status = here.vms.get(&vm).and_then(|vm| vm.stored.status.as_ref());
+    pub(super) fn remove_disks(&mut self, vm: VmId, attempt: AttemptId, snapshot: &HostSnapshot) {
+        let status = snapshot.vms.get(&vm).and_then(|vm| vm.stored.status.as_ref());
         let volumes = status.map(|status| status.value.volumes.clone()).unwrap_or_default();
-        let number = self.begin(vm, Doing::RemoveDisks);
-        let provisioner = Arc::clone(&self.parts.provisioner);
+        let action_id = self.begin_action(vm, MachineActivity::RemoveDisks);
+        let provisioner = Arc::clone(&self.deps.provisioner);
         self.spawn(async move {
             match provisioner.remove_disks(vm, volumes).await {
-                Ok(()) => News::Disks {
+                Ok(()) => HostEvent::VolumesChanged {
                     vm,
-                    number,
+                    action_id,
                     outcome: (attempt, Ok(BTreeSet::new())),
                 },
                 Err(error) => {
                     let failure = LaunchFailure {
                         attempt,
                         kind: LaunchFailureKind::NoDisks,
-                        text: chain(&error),
+                        text: error_chain(&error),
                     };
                     tracing::warn!(%vm, "failed to remove the disks of a deleted VM: {}", failure.text);
-                    let failed = Failed {
+                    let failed = FailedStart {
                         failure,
-                        is_left: false,
+                        has_leftovers: false,
                     };
                     let outcome = (attempt, Err(failed));
-                    News::Disks { vm, number, outcome }
+                    HostEvent::VolumesChanged { vm, action_id, outcome }
                 }
             }
         });
@@ -116,7 +123,10 @@ impl Vms {
 }
 
 /// The parameters of a start, if the specification has not changed since the decision.
-pub(super) fn start_of<'a>(action: &HostAction, here: &'a Here) -> Option<(Start, &'a VmStatus)> {
+pub(super) fn start_params<'a>(
+    action: &HostAction,
+    snapshot: &'a HostSnapshot,
+) -> Option<(StartAttempt, &'a VmStatus)> {
     let (HostAction::Launch {
         vm,
         incarnation,
@@ -124,7 +134,7 @@ pub(super) fn start_of<'a>(action: &HostAction, here: &'a Here) -> Option<(Start
         generation,
         leased,
     }
-    | HostAction::MakeDisks {
+    | HostAction::CreateDisks {
         vm,
         incarnation,
         attempt,
@@ -142,19 +152,19 @@ pub(super) fn start_of<'a>(action: &HostAction, here: &'a Here) -> Option<(Start
     else {
         return None;
     };
-    let stored = &here.vms.get(&vm)?.stored;
+    let stored = &snapshot.vms.get(&vm)?.stored;
     let record = stored
         .record
         .as_ref()
         .filter(|record| record.value.generation() == generation)?;
     let status = &stored.status.as_ref()?.value;
-    let start = Start {
+    let start = StartAttempt {
         id: vm,
         attempt,
         leased: leased.then_some(incarnation),
         generation,
         spec: record.value.spec().clone(),
-        made: status.volumes.clone(),
+        created_volumes: status.volumes.clone(),
     };
     Some((start, status))
 }

@@ -2,95 +2,96 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use plasmavmc_core::disk_space::VmSpaceStatus;
 use plasmavmc_core::reconcile::{
-    Doing, Holding as Lease, LaunchFailure, Local, Machine as Seen, Outcome, Sending, Unchanged,
+    CommandOutcome, FailedDeviceChange, LaunchFailure, LeaseActivity as Lease, LocalVmState, MachineActivity,
+    ObservedMachine as Seen, TransferState,
 };
-use plasmavmc_core::room::Room;
-use plasmavmc_disks::pools::storage::{Place, Storage};
-use plasmavmc_disks::replicas::Presence;
+use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor};
+use plasmavmc_disks::replicas::QemuPresence;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{AttemptId, Generation, OperationId, QemuProcess, Usage, VmSpec, Volume};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::guest::GuestSeen;
+use super::guest::ObservedGuest;
 use super::observe::observe;
-use super::ready::Ready;
+use super::ready::ReadinessState;
 
 /// A machine on this host, or what is known of one that ended while no server was running.
 #[derive(Debug)]
-pub struct Holding {
+pub struct TrackedMachine {
     pub machine: Option<Machine>,
-    pub seen: Seen,
+    pub state: Seen,
     pub process: Option<QemuProcess>,
-    pub guest: GuestSeen,
-    pub ready: Ready,
+    pub guest: ObservedGuest,
+    pub ready: ReadinessState,
     /// Its guest has to stay paused until it is resumed for the first time.
-    pub held_back: bool,
+    pub starts_paused: bool,
     /// The task that watches its state.
-    pub watching: Option<AbortHandle>,
+    pub state_watcher: Option<AbortHandle>,
     /// The task that checks its guest agent.
-    pub asking: Option<AbortHandle>,
+    pub agent_probe: Option<AbortHandle>,
 }
 
-impl Holding {
+impl TrackedMachine {
     /// Reads the state of the machine again.
     pub fn refresh(&mut self) {
         if let Some(machine) = &self.machine {
-            self.seen = Seen {
-                ready: self.ready.known.clone(),
-                ..observe(machine, self.process, &self.guest, self.held_back)
+            self.state = Seen {
+                ready: self.ready.passed.clone(),
+                ..observe(machine, self.process, &self.guest, self.starts_paused)
             };
         }
     }
 }
 
-impl Drop for Holding {
+impl Drop for TrackedMachine {
     fn drop(&mut self) {
-        let followers = [&self.watching, &self.asking];
+        let followers = [&self.state_watcher, &self.agent_probe];
         followers.into_iter().flatten().for_each(AbortHandle::abort);
     }
 }
 
 /// Work in progress. Its number distinguishes it from earlier work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnderWay {
-    pub doing: Doing,
-    pub number: u64,
+pub struct RunningAction {
+    pub activity: MachineActivity,
+    pub action_id: u64,
 }
 
 #[derive(Debug)]
-pub struct Entry {
-    pub holding: Option<Holding>,
-    pub left_alone: Option<String>,
-    pub under_way: Option<UnderWay>,
+pub struct VmEntry {
+    pub tracked: Option<TrackedMachine>,
+    pub adoption_failed: Option<String>,
+    pub in_progress: Option<RunningAction>,
     /// A freeze, a thaw or a change of the lease that is in progress, beside other work.
-    pub lease_work: Option<(Lease, u64)>,
+    pub lease_action: Option<(Lease, u64)>,
     /// The number of the pending transaction.
-    pub writing: Option<u64>,
+    pub pending_write: Option<u64>,
     /// The revision of the status that this transaction expects.
-    pub compares_status: u64,
+    pub expected_status_revision: u64,
     /// The highest such revision among transactions whose outcome is unknown.
-    pub unsettled_status: u64,
+    pub in_doubt_revision: u64,
     /// The guard was asked to change whether the VM is leased, and has not confirmed it.
-    pub lease_unsure: bool,
+    pub lease_unconfirmed: bool,
     /// The guard is not asked again before this time, because it or the storage of a claim failed.
-    pub lease_rests_until: Option<Instant>,
+    pub lease_backoff_until: Option<Instant>,
     pub claimed: Option<AttemptId>,
     /// The last launched attempt has to stay paused until it is resumed.
     pub starts_paused: bool,
     pub launch_failed: Option<LaunchFailure>,
     /// The directories that hold the files of the last launched attempt.
-    pub places: Vec<Place>,
+    pub locations: Vec<StorageLocation>,
     /// Its volumes, if this process has created or removed some for this attempt.
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
     /// The device changes of a generation that could not be made.
-    pub unchanged: Option<(Generation, Vec<Unchanged>)>,
-    pub taken: Option<OperationId>,
-    pub outcome: Option<Outcome>,
-    pub receives: Option<AttemptId>,
-    pub sending: Option<(OperationId, Sending)>,
+    pub failed_changes: Option<(Generation, Vec<FailedDeviceChange>)>,
+    pub accepted_operation: Option<OperationId>,
+    pub outcome: Option<CommandOutcome>,
+    pub incoming_attempt: Option<AttemptId>,
+    pub sending: Option<(OperationId, TransferState)>,
     pub new_attempt: AttemptId,
     pub seen_revision: u64,
     /// The store has no record of the VM.
@@ -98,45 +99,45 @@ pub struct Entry {
     /// The resources that it uses on this host while it runs.
     pub size: Usage,
     /// When to check the VM again if nothing changes.
-    pub due: Option<Instant>,
+    pub requeue_at: Option<Instant>,
     /// No new attempt before this time, because the last one failed.
-    pub rests_until: Option<Instant>,
+    pub backoff_until: Option<Instant>,
     /// The number of failures in a row.
     pub failures: u32,
     /// If the VM has to wait for free space again, it is not resumed before this time.
-    pub goes_on_after: Option<Instant>,
+    pub resume_not_before: Option<Instant>,
 }
 
-impl Default for Entry {
+impl Default for VmEntry {
     fn default() -> Self {
         Self {
-            holding: None,
-            left_alone: None,
-            under_way: None,
-            lease_work: None,
-            writing: None,
-            compares_status: 0,
-            unsettled_status: 0,
-            lease_unsure: false,
-            lease_rests_until: None,
+            tracked: None,
+            adoption_failed: None,
+            in_progress: None,
+            lease_action: None,
+            pending_write: None,
+            expected_status_revision: 0,
+            in_doubt_revision: 0,
+            lease_unconfirmed: false,
+            lease_backoff_until: None,
             claimed: None,
             starts_paused: false,
             launch_failed: None,
-            places: Vec::new(),
+            locations: Vec::new(),
             volumes: None,
-            unchanged: None,
-            taken: None,
+            failed_changes: None,
+            accepted_operation: None,
             outcome: None,
-            receives: None,
+            incoming_attempt: None,
             sending: None,
             new_attempt: fresh_attempt(),
             seen_revision: 0,
             is_orphan: false,
             size: Usage::default(),
-            due: None,
-            rests_until: None,
+            requeue_at: None,
+            backoff_until: None,
             failures: 0,
-            goes_on_after: None,
+            resume_not_before: None,
         }
     }
 }
@@ -145,27 +146,27 @@ pub fn fresh_attempt() -> AttemptId {
     AttemptId::from_uuid(Uuid::new_v4())
 }
 
-impl Entry {
+impl VmEntry {
     /// The local state, in the form that decisions use.
-    pub fn local(&self, storage: &Storage, room: Room) -> Local {
-        Local {
-            machine: self.holding.as_ref().map(|holding| holding.seen.clone()),
-            left_alone: self.left_alone.clone(),
-            doing: self.under_way.map(|under_way| under_way.doing),
-            holding: self.lease_work.map(|(holding, _)| holding),
-            is_writing: self.writing.is_some(),
-            claimed: self.claimed,
-            launch_failed: self.launch_failed.clone(),
-            is_storage_silent: self.launch_failed.is_some() && storage.is_silent(&self.places),
-            room,
+    pub fn local_state(&self, storage: &StorageMonitor, disk_space: VmSpaceStatus) -> LocalVmState {
+        LocalVmState {
+            machine: self.tracked.as_ref().map(|holding| holding.state.clone()),
+            adoption_failure: self.adoption_failed.clone(),
+            activity: self.in_progress.map(|action| action.activity),
+            lease_activity: self.lease_action.map(|(holding, _)| holding),
+            is_writing: self.pending_write.is_some(),
+            claimed_attempt: self.claimed,
+            launch_failure: self.launch_failed.clone(),
+            is_storage_unresponsive: self.launch_failed.is_some() && storage.is_unresponsive(&self.locations),
+            disk_space,
             volumes: self.volumes.clone(),
-            unchanged: self.unchanged.clone(),
-            taken: self.taken,
+            failed_changes: self.failed_changes.clone(),
+            claimed_command: self.accepted_operation,
             outcome: self.outcome.clone(),
-            receives: self.receives,
-            sending: self.sending.clone(),
-            lease_unsure: self.lease_unsure,
-            unsettled_status: self.unsettled_status,
+            incoming_attempt: self.incoming_attempt,
+            transfer: self.sending.clone(),
+            lease_unconfirmed: self.lease_unconfirmed,
+            in_doubt_revision: self.in_doubt_revision,
             new_attempt: self.new_attempt,
             seen_revision: self.seen_revision,
         }
@@ -173,35 +174,38 @@ impl Entry {
 
     /// Whether nothing of the VM is on this host, so that the stored state is complete.
     pub fn is_idle(&self) -> bool {
-        self.holding.is_none() && self.left_alone.is_none() && self.under_way.is_none() && self.writing.is_none()
+        self.tracked.is_none()
+            && self.adoption_failed.is_none()
+            && self.in_progress.is_none()
+            && self.pending_write.is_none()
     }
 
-    pub fn presence(&self) -> Presence {
-        match self.holding.as_ref().and_then(|holding| holding.machine.clone()) {
-            Some(machine) => Presence::Present(machine),
-            None if self.left_alone.is_some() => Presence::Unknown,
-            None => Presence::Absent,
+    pub fn presence(&self) -> QemuPresence {
+        match self.tracked.as_ref().and_then(|holding| holding.machine.clone()) {
+            Some(machine) => QemuPresence::Present(machine),
+            None if self.adoption_failed.is_some() => QemuPresence::Unknown,
+            None => QemuPresence::Absent,
         }
     }
 
     /// The machine of an attempt.
     pub fn machine_of(&self, attempt: AttemptId) -> Option<&Machine> {
-        let machine = self.holding.as_ref()?.machine.as_ref()?;
+        let machine = self.tracked.as_ref()?.machine.as_ref()?;
         (machine.key().attempt == attempt).then_some(machine)
     }
 
     /// Marks the work with this number as ended. Returns false if newer work has replaced it.
-    pub fn ended(&mut self, number: u64) -> bool {
-        let is_it = self.under_way.is_some_and(|under_way| under_way.number == number);
-        if is_it {
-            self.under_way = None;
+    pub fn finish_action(&mut self, action_id: u64) -> bool {
+        let is_current = self.in_progress.is_some_and(|action| action.action_id == action_id);
+        if is_current {
+            self.in_progress = None;
         }
-        is_it
+        is_current
     }
 }
 
 /// The resources that a VM with this specification uses.
-pub fn size_of(spec: &VmSpec) -> Usage {
+pub fn resource_usage(spec: &VmSpec) -> Usage {
     Usage {
         vms: 1,
         vcpus: spec.vcpus,
@@ -210,8 +214,8 @@ pub fn size_of(spec: &VmSpec) -> Usage {
 }
 
 /// The resources that all live machines use together.
-pub fn usage_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> Usage {
-    let living = entries.filter(|entry| entry.holding.as_ref().is_some_and(|holding| holding.machine.is_some()));
+pub fn total_usage<'a>(entries: impl Iterator<Item = &'a VmEntry>) -> Usage {
+    let living = entries.filter(|entry| entry.tracked.as_ref().is_some_and(|holding| holding.machine.is_some()));
     living.fold(Usage::default(), |sum, entry| Usage {
         vms: sum.vms.saturating_add(1),
         vcpus: sum.vcpus.saturating_add(entry.size.vcpus),
@@ -219,4 +223,4 @@ pub fn usage_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> Usage {
     })
 }
 
-pub type Entries = BTreeMap<plasmavmc_types::VmId, Entry>;
+pub type VmEntries = BTreeMap<plasmavmc_types::VmId, VmEntry>;

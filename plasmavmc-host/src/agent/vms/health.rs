@@ -9,115 +9,119 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_kvm::machine::{Machine, MachineState, Phase};
-use plasmavmc_types::{AgentHealth, GuestFacts};
+use plasmavmc_kvm::machine::{Machine, MachineState, QemuPhase};
+use plasmavmc_types::{AgentHealth, ReportedGuestInfo};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::guest;
-use super::guest::GuestSeen;
+use super::guest::ObservedGuest;
 
 /// A healthy agent answers within milliseconds; one that is just starting is asked again soon.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval while a guest boots.
-const OFTEN: Duration = Duration::from_millis(200);
+const BOOT_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval once the agent has answered.
-const NOW_AND_THEN: Duration = Duration::from_secs(10);
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest interval if it does not answer.
-const SELDOM: Duration = Duration::from_secs(60);
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a guest may take to boot before a silent agent is reported.
-const BOOT: Duration = Duration::from_secs(30);
+const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Shortest interval while the agent answers, but the guest has not finished its boot.
-const SOON: Duration = Duration::from_secs(1);
+const MIN_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before the next check. `is_complete`: nothing more is expected from the agent.
-fn pause_after(answered: bool, is_complete: bool, since_boot: Duration) -> Duration {
+fn next_interval(answered: bool, is_complete: bool, since_boot: Duration) -> Duration {
     if answered && is_complete {
-        NOW_AND_THEN
+        HEALTHY_INTERVAL
     } else if answered {
-        (since_boot / 10).clamp(SOON, NOW_AND_THEN)
-    } else if since_boot < BOOT {
-        OFTEN
+        (since_boot / 10).clamp(MIN_QUERY_INTERVAL, HEALTHY_INTERVAL)
+    } else if since_boot < BOOT_GRACE_PERIOD {
+        BOOT_INTERVAL
     } else {
-        (since_boot / 10).clamp(OFTEN, SELDOM)
+        (since_boot / 10).clamp(BOOT_INTERVAL, MAX_INTERVAL)
     }
 }
 
 /// The health to report. While a guest boots, a silent agent is not reported, unless it had answered before.
-fn tell(known: AgentHealth, answered: bool, since_boot: Duration) -> AgentHealth {
-    match (answered, known) {
+fn next_health(current: AgentHealth, answered: bool, since_boot: Duration) -> AgentHealth {
+    match (answered, current) {
         (true, _) => AgentHealth::Responding,
         (false, AgentHealth::Responding | AgentHealth::NotResponding) => AgentHealth::NotResponding,
-        (false, known) if since_boot < BOOT => known,
+        (false, current) if since_boot < BOOT_GRACE_PERIOD => current,
         (false, _) => AgentHealth::NotResponding,
     }
 }
 
 /// What is still known after the guest was reset. It says everything anew in its next boot.
-fn after_reset(known: &GuestSeen) -> GuestSeen {
-    GuestSeen {
-        agent: match known.agent {
+fn after_reset(current: &ObservedGuest) -> ObservedGuest {
+    ObservedGuest {
+        agent: match current.agent {
             AgentHealth::Responding => AgentHealth::NotResponding,
             other => other,
         },
-        facts: GuestFacts::default(),
+        facts: ReportedGuestInfo::default(),
     }
 }
 
-/// Checks the agent until the machine is gone. Calls `told` when something changes.
-pub async fn follow<F: Future<Output = ()>>(machine: Machine, mut known: GuestSeen, told: impl Fn(GuestSeen) -> F) {
+/// Checks the agent until the machine is gone. Calls `on_change` when something changes.
+pub async fn probe_loop<F: Future<Output = ()>>(
+    machine: Machine,
+    mut current: ObservedGuest,
+    on_change: impl Fn(ObservedGuest) -> F,
+) {
     let mut state = machine.state();
     let mut resets = state.borrow().resets;
     let mut booted = Instant::now();
-    while executes(&mut state).await {
+    while wait_until_running(&mut state).await {
         let now = state.borrow_and_update().resets;
         if now != resets {
             (resets, booted) = (now, Instant::now());
-            let rest = after_reset(&known);
-            if rest != known {
-                known = rest;
-                told(known.clone()).await;
+            let rest = after_reset(&current);
+            if rest != current {
+                current = rest;
+                on_change(current.clone()).await;
             }
         }
-        let answered = machine.agent().health(ANSWER_WITHIN).await.is_ok();
+        let answered = machine.agent().ping(RESPONSE_TIMEOUT).await.is_ok();
         let spec = Arc::clone(&state.borrow().spec);
         let facts = match answered {
-            true => guest::ask(machine.agent(), &spec, &known.facts, ANSWER_WITHIN).await,
-            false => known.facts.clone(),
+            true => guest::query(machine.agent(), &spec, &current.facts, RESPONSE_TIMEOUT).await,
+            false => current.facts.clone(),
         };
         // An answer from before a reset says nothing about the guest that runs now.
         if state.borrow().resets != resets {
             continue;
         }
-        let next = GuestSeen {
-            agent: tell(known.agent, answered, booted.elapsed()),
+        let next = ObservedGuest {
+            agent: next_health(current.agent, answered, booted.elapsed()),
             facts,
         };
-        if next != known {
-            known = next;
-            told(known.clone()).await;
+        if next != current {
+            current = next;
+            on_change(current.clone()).await;
         }
-        let is_complete = guest::is_complete(&known.facts, &spec);
-        let pause = tokio::time::sleep(pause_after(answered, is_complete, booted.elapsed()));
+        let is_complete = guest::is_complete(&current.facts, &spec);
+        let pause = tokio::time::sleep(next_interval(answered, is_complete, booted.elapsed()));
         tokio::select! {
             () = pause => {}
-            _ = anew(&mut state, resets) => {}
+            _ = wait_for_reset_or_stop(&mut state, resets) => {}
         }
     }
 }
 
 /// Waits until the guest executes. Returns false if it never will again.
-pub(super) async fn executes(state: &mut watch::Receiver<MachineState>) -> bool {
+pub(super) async fn wait_until_running(state: &mut watch::Receiver<MachineState>) -> bool {
     let found = state
-        .wait_for(|state| state.phase == Phase::Running || state.phase.is_gone())
+        .wait_for(|state| state.phase == QemuPhase::Running || state.phase.is_gone())
         .await;
     found.is_ok_and(|state| !state.phase.is_gone())
 }
 
 /// Waits until the guest is reset, or no longer runs.
-pub(super) async fn anew(state: &mut watch::Receiver<MachineState>, resets: u64) {
-    let has_changed = |state: &MachineState| state.resets != resets || state.phase != Phase::Running;
+pub(super) async fn wait_for_reset_or_stop(state: &mut watch::Receiver<MachineState>, resets: u64) {
+    let has_changed = |state: &MachineState| state.resets != resets || state.phase != QemuPhase::Running;
     // An error means that the machine has ended, which `executes` sees as well.
     let _ = state.wait_for(has_changed).await;
 }
@@ -129,7 +133,7 @@ mod tests {
     #[test]
     fn the_longer_it_is_silent_the_less_it_is_asked() {
         let check = |answered, is_complete, since_s, expected_ms| {
-            let pause = pause_after(answered, is_complete, Duration::from_secs(since_s));
+            let pause = next_interval(answered, is_complete, Duration::from_secs(since_s));
             assert_eq!(
                 pause,
                 Duration::from_millis(expected_ms),
@@ -149,9 +153,9 @@ mod tests {
     #[test]
     fn silence_while_it_boots_is_not_told() {
         use AgentHealth::{NotAsked, NotResponding, Responding};
-        let check = |known, answered, since_s, expected| {
-            let told = tell(known, answered, Duration::from_secs(since_s));
-            assert_eq!(told, expected, "{known:?} {answered} {since_s}");
+        let check = |current, answered, since_s, expected| {
+            let on_change = next_health(current, answered, Duration::from_secs(since_s));
+            assert_eq!(on_change, expected, "{current:?} {answered} {since_s}");
         };
         check(NotAsked, false, 1, NotAsked);
         check(NotAsked, false, 31, NotResponding);

@@ -8,57 +8,60 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
-use plasmavmc_core::reconcile::{FREEZE_EARLY_MS, Here, Holding, Observed, OwnLease};
+use plasmavmc_core::reconcile::{FREEZE_EARLY_MS, HostSnapshot, LeaseActivity, MachinePhase, OwnLease};
 use plasmavmc_disks::pools::storage;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{boottime_ms, boottime_us};
-use plasmavmc_store::{Key, failpoint, row};
+use plasmavmc_store::{Key, failpoint, kv_key};
 use plasmavmc_types::{AttemptId, Epoch, HostId, Incarnation, Placement, VmId};
 use tokio::time::{Instant, timeout};
 
-use super::Vms;
-use super::work::News;
+use super::VmManager;
+use super::work::HostEvent;
 use crate::agent::prepare::Provisioner;
 
 /// Timeout for the read of the placement.
-const READ_WITHIN: Duration = Duration::from_secs(2);
-const SET_LEASE_AGAIN: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const SET_LEASE_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout for creating the claims beside its disks, and for the guard.
-const SET_LEASE_WITHIN: Duration = Duration::from_secs(30);
+const SET_LEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for QEMU to answer after a long freeze.
-const THAW_WITHIN: Duration = Duration::from_secs(10);
+const THAW_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Vms {
+impl VmManager {
     pub(super) fn own_lease(&self) -> OwnLease {
         OwnLease {
             left_ms: self.rights.lease_left_ms(boottime_ms()),
-            voters: *self.parts.voters.borrow(),
+            voters: *self.deps.voters.borrow(),
         }
     }
 
     /// When leased guests have to be frozen, if any of them executes.
-    pub(super) fn lease_ends(&self) -> Option<Instant> {
+    pub(super) fn freeze_deadline(&self) -> Option<Instant> {
         let executes = self.entries.values().any(|entry| {
-            let seen = entry.holding.as_ref().map(|holding| &holding.seen);
-            let is_due = |seen: &&plasmavmc_core::reconcile::Machine| seen.leased && seen.observed != Observed::Frozen;
-            entry.lease_work.is_none() && seen.filter(is_due).is_some_and(|seen| seen.process.is_some())
+            let seen = entry.tracked.as_ref().map(|holding| &holding.state);
+            let is_due = |seen: &&plasmavmc_core::reconcile::ObservedMachine| {
+                seen.leased && seen.observed != MachinePhase::Frozen
+            };
+            entry.lease_action.is_none() && seen.filter(is_due).is_some_and(|seen| seen.process.is_some())
         });
         let left_ms = self.rights.lease?.left_ms(boottime_ms());
-        let rests_ms = left_ms.saturating_sub(FREEZE_EARLY_MS);
+        let delay_ms = left_ms.saturating_sub(FREEZE_EARLY_MS);
         // If that time is over, checks again in a moment, for VMs that became leased since.
-        executes.then(|| Instant::now() + Duration::from_millis(rests_ms.max(20)))
+        executes.then(|| Instant::now() + Duration::from_millis(delay_ms.max(20)))
     }
 
-    pub(super) fn mark_leased(&mut self) {
-        let is_leased = |entry: &super::entry::Entry| entry.holding.as_ref().is_some_and(|holding| holding.seen.leased);
+    pub(super) fn mark_leased_dirty(&mut self) {
+        let is_leased =
+            |entry: &super::entry::VmEntry| entry.tracked.as_ref().is_some_and(|holding| holding.state.leased);
         let leased = self.entries.iter().filter(|(_, entry)| is_leased(entry));
         let leased: Vec<VmId> = leased.map(|(vm, _)| *vm).collect();
         self.dirty.extend(leased);
     }
 
     /// The guard has frozen the VM.
-    pub(super) fn note_frozen(&mut self, vm: VmId, attempt: AttemptId) {
+    pub(super) fn on_frozen(&mut self, vm: VmId, attempt: AttemptId) {
         let Some(machine) = self
             .entries
             .get(&vm)
@@ -67,57 +70,63 @@ impl Vms {
         else {
             return;
         };
-        let number = self.begin_lease_work(vm, Holding::Freezing);
+        let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);
         self.spawn(async move {
-            let result = machine.note_frozen().await.map_err(|error| chain(&error));
-            News::Held { vm, number, result }
+            let result = machine.mark_frozen().await.map_err(|error| error_chain(&error));
+            HostEvent::LeaseActionFinished { vm, action_id, result }
         });
     }
 
     pub(super) fn freeze(&mut self, vm: VmId, machine: Machine) {
         tracing::warn!(%vm, "host lease expiring; freezing the VM");
-        let number = self.begin_lease_work(vm, Holding::Freezing);
+        let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);
         self.spawn(async move {
             let frozen = failpoint::FREEZE.around(machine.freeze()).await;
-            let result = frozen.map_err(|error| chain(&error));
-            News::Held { vm, number, result }
+            let result = frozen.map_err(|error| error_chain(&error));
+            HostEvent::LeaseActionFinished { vm, action_id, result }
         });
     }
 
     pub(super) fn thaw(&mut self, vm: VmId, machine: Machine, incarnation: Incarnation, epoch: Epoch) {
-        let number = self.begin_lease_work(vm, Holding::Thawing);
-        let (kv, host) = (Arc::clone(&self.parts.kv), self.parts.host);
-        let provisioner = Arc::clone(&self.parts.provisioner);
+        let action_id = self.begin_lease_action(vm, LeaseActivity::Thawing);
+        let (kv, host) = (Arc::clone(&self.deps.kv), self.deps.host);
+        let provisioner = Arc::clone(&self.deps.provisioner);
         self.spawn(async move {
-            let result = prove_and_thaw(&*kv, &provisioner, (vm, host, incarnation), machine, epoch).await;
-            News::Held { vm, number, result }
+            let result = verify_and_thaw(&*kv, &provisioner, (vm, host, incarnation), machine, epoch).await;
+            HostEvent::LeaseActionFinished { vm, action_id, result }
         });
     }
 
     /// Changes whether a running VM is leased.
-    pub(super) fn set_lease(&mut self, vm: VmId, machine: Machine, leased: Option<Incarnation>, here: &Here) {
-        let rests_until = self.entries.get(&vm).and_then(|entry| entry.lease_rests_until);
-        if let Some(until) = rests_until.filter(|until| *until > Instant::now()) {
-            return self.look_at(vm, until);
+    pub(super) fn set_lease(
+        &mut self,
+        vm: VmId,
+        machine: Machine,
+        leased: Option<Incarnation>,
+        snapshot: &HostSnapshot,
+    ) {
+        let backoff_until = self.entries.get(&vm).and_then(|entry| entry.lease_backoff_until);
+        if let Some(until) = backoff_until.filter(|until| *until > Instant::now()) {
+            return self.requeue_at(vm, until);
         }
-        let record = here.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
+        let record = snapshot.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
         let Some(spec) = record.map(|record| record.value.spec().clone()) else {
             return;
         };
-        let number = self.begin_lease_work(vm, Holding::Leasing);
-        let (provisioner, room) = (Arc::clone(&self.parts.provisioner), Arc::clone(&self.launches));
+        let action_id = self.begin_lease_action(vm, LeaseActivity::Updating);
+        let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         self.spawn(async move {
             let set = async {
                 let lease = match leased {
                     Some(incarnation) => {
                         // While the storage does not answer, this takes no slot from other VMs.
-                        let places = storage::below(&spec, provisioner.pools());
-                        let answers = provisioner.storage.answers(&places).await;
+                        let locations = storage::vm_locations(&spec, provisioner.pools());
+                        let answers = provisioner.storage.check_responsive(&locations).await;
                         answers.map_err(|silence| silence.to_string())?;
                         // The semaphore is never closed.
-                        let _room = room.acquire().await.ok();
+                        let _permit = permits.acquire().await.ok();
                         let claimed = provisioner.claim(vm, incarnation, &spec).await;
-                        Some(claimed.map_err(|error| chain(&error))?)
+                        Some(claimed.map_err(|error| error_chain(&error))?)
                     }
                     None => None,
                 };
@@ -127,62 +136,69 @@ impl Vms {
                     .kvm
                     .guard_client
                     .set_lease(machine.key(), lease.as_ref(), order);
-                set.await.map_err(|error| chain(&error))?;
-                machine.note_lease(lease.is_some()).await.map_err(|error| chain(&error))
+                set.await.map_err(|error| error_chain(&error))?;
+                machine
+                    .set_leased(lease.is_some())
+                    .await
+                    .map_err(|error| error_chain(&error))
             };
             let late = Err("the storage or the guard has not responded yet".to_owned());
-            let result = timeout(SET_LEASE_WITHIN, set).await.unwrap_or(late);
-            News::Held { vm, number, result }
+            let result = timeout(SET_LEASE_TIMEOUT, set).await.unwrap_or(late);
+            HostEvent::LeaseActionFinished { vm, action_id, result }
         });
     }
 
-    fn begin_lease_work(&mut self, vm: VmId, holding: Holding) -> u64 {
-        let number = self.number();
-        self.entries.entry(vm).or_default().lease_work = Some((holding, number));
-        number
+    fn begin_lease_action(&mut self, vm: VmId, holding: LeaseActivity) -> u64 {
+        let action_id = self.next_action_id();
+        self.entries.entry(vm).or_default().lease_action = Some((holding, action_id));
+        action_id
     }
 
-    pub(super) fn held(&mut self, vm: VmId, number: u64, result: Result<(), String>) {
+    pub(super) fn on_lease_action_finished(&mut self, vm: VmId, action_id: u64, result: Result<(), String>) {
         self.dirty.insert(vm);
         let Some(entry) = self.entries.get_mut(&vm) else { return };
-        if let Some(holding) = &mut entry.holding {
+        if let Some(holding) = &mut entry.tracked {
             holding.refresh();
         }
-        let Some((what, _)) = entry.lease_work.take_if(|(_, ours)| *ours == number) else {
+        let Some((what, _)) = entry.lease_action.take_if(|(_, ours)| *ours == action_id) else {
             return;
         };
         match (what, result) {
-            (Holding::Leasing, Ok(())) => entry.lease_unsure = false,
-            (Holding::Thawing, Ok(())) => tracing::info!(%vm, "VM thawed"),
+            (LeaseActivity::Updating, Ok(())) => entry.lease_unconfirmed = false,
+            (LeaseActivity::Thawing, Ok(())) => tracing::info!(%vm, "VM thawed"),
             (_, Ok(())) => {}
-            (Holding::Leasing, Err(error)) => {
-                entry.lease_unsure = true;
-                entry.lease_rests_until = Some(Instant::now() + SET_LEASE_AGAIN);
+            (LeaseActivity::Updating, Err(error)) => {
+                entry.lease_unconfirmed = true;
+                entry.lease_backoff_until = Some(Instant::now() + SET_LEASE_BACKOFF);
                 tracing::warn!(%vm, error, "failed to change the lease mode of the VM");
             }
             (_, Err(error)) => {
                 tracing::warn!(%vm, error, "VM remains frozen");
-                self.rest(vm);
+                self.back_off(vm);
             }
         }
     }
 }
 
 /// Reads where the VM is placed, and thaws it if that is this host.
-async fn prove_and_thaw(
+async fn verify_and_thaw(
     kv: &dyn Kv,
     provisioner: &Provisioner,
     (vm, host, incarnation): (VmId, HostId, Incarnation),
     machine: Machine,
     epoch: Epoch,
 ) -> Result<(), String> {
-    let read = timeout(READ_WITHIN, kv.get(row(&Key::Placement(vm)), Consistency::Linearizable)).await;
+    let read = timeout(
+        READ_TIMEOUT,
+        kv.get(kv_key(&Key::Placement(vm)), Consistency::Linearizable),
+    )
+    .await;
     let answer = read.map_err(|_| "timed out reading the placement of the VM".to_owned())?;
-    let stored = answer.map_err(|error| chain(&error))?.kv;
+    let stored = answer.map_err(|error| error_chain(&error))?.kv;
     let Some(stored) = stored else {
         return Err("cannot verify the placement of the VM: no record found".to_owned());
     };
-    let placement = serde_json::from_slice::<Placement>(&stored.value).map_err(|error| chain(&error))?;
+    let placement = serde_json::from_slice::<Placement>(&stored.value).map_err(|error| error_chain(&error))?;
     if placement.host != host || placement.incarnation != incarnation {
         return Err(format!(
             "the VM is placed on host {} as incarnation {}",
@@ -192,8 +208,8 @@ async fn prove_and_thaw(
     let thawed = failpoint::THAW
         .around(provisioner.kvm.guard_client.thaw(machine.key(), epoch))
         .await;
-    thawed.map_err(|error| chain(&error))?;
-    let thawed = timeout(THAW_WITHIN, machine.thaw()).await;
+    thawed.map_err(|error| error_chain(&error))?;
+    let thawed = timeout(THAW_TIMEOUT, machine.thaw()).await;
     let thawed = thawed.map_err(|_| "QEMU has not responded yet".to_owned())?;
-    thawed.map_err(|error| chain(&error))
+    thawed.map_err(|error| error_chain(&error))
 }

@@ -3,133 +3,148 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::reconcile::{Doing, Here, Sending};
+use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, TransferState};
 use plasmavmc_disks::replicas::Keepers;
-use plasmavmc_kvm::machine::{Machine, Progress, launch};
-use plasmavmc_store::chain::chain;
+use plasmavmc_kvm::machine::{Machine, MigrationStats, launch};
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{AttemptId, Incarnation, OperationId, VmId};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::sleep;
 
-use super::entry::size_of;
-use super::work::News;
-use super::{Vms, work};
-use crate::agent::migration::{Link, MigrationError};
-use crate::agent::prepare::{Provisioner, Start, StartError};
+use super::entry::resource_usage;
+use super::work::HostEvent;
+use super::{VmManager, work};
+use crate::agent::migration::{MigrationError, MigrationLink};
+use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
 
 /// Each report is a write to the store.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Vms {
-    fn link(&self, vm: VmId, here: &Here) -> Option<Link> {
-        Some(Link {
-            cache: self.parts.cache.clone(),
-            tls: Arc::clone(&self.parts.tls),
-            rights: self.parts.rights.clone(),
+impl VmManager {
+    fn migration_link(&self, vm: VmId, snapshot: &HostSnapshot) -> Option<MigrationLink> {
+        Some(MigrationLink {
+            cache: self.deps.cache.clone(),
+            tls: Arc::clone(&self.deps.tls),
+            rights: self.deps.rights.clone(),
             vm,
-            migration: here.vms.get(&vm)?.stored.migration.as_ref()?.value.clone(),
+            migration: snapshot.vms.get(&vm)?.stored.migration.as_ref()?.value.clone(),
         })
     }
 
-    pub(super) fn receive(&mut self, vm: VmId, attempt: AttemptId, leased: Option<Incarnation>, here: &Here) {
-        let stored = here.vms.get(&vm).map(|vm| &vm.stored);
+    pub(super) fn receive_migration(
+        &mut self,
+        vm: VmId,
+        attempt: AttemptId,
+        leased: Option<Incarnation>,
+        snapshot: &HostSnapshot,
+    ) {
+        let stored = snapshot.vms.get(&vm).map(|vm| &vm.stored);
         let stored = stored.and_then(|stored| stored.record.as_ref().zip(stored.status.as_ref()));
-        let (Some(link), Some((record, status))) = (self.link(vm, here), stored) else {
+        let (Some(link), Some((record, status))) = (self.migration_link(vm, snapshot), stored) else {
             return;
         };
-        let start = Start {
+        let start = StartAttempt {
             id: vm,
             attempt,
             leased,
             generation: record.value.generation(),
             spec: record.value.spec().clone(),
-            made: status.value.volumes.clone(),
+            created_volumes: status.value.volumes.clone(),
         };
-        let number = self.begin(vm, Doing::Launch);
+        let action_id = self.begin_action(vm, MachineActivity::Launch);
         let entry = self.entries.entry(vm).or_default();
-        (entry.launch_failed, entry.unchanged, entry.volumes) = (None, None, None);
-        entry.receives = Some(attempt);
-        (entry.size, entry.starts_paused) = (size_of(&start.spec), false);
-        let (provisioner, room) = (Arc::clone(&self.parts.provisioner), Arc::clone(&self.launches));
-        let keepers = self.parts.keepers.clone();
+        (entry.launch_failed, entry.failed_changes, entry.volumes) = (None, None, None);
+        entry.incoming_attempt = Some(attempt);
+        (entry.size, entry.starts_paused) = (resource_usage(&start.spec), false);
+        let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
+        let keepers = self.deps.keepers.clone();
         self.spawn(async move {
-            let launched = launch_receiver(&provisioner, &keepers, &room, &link, start.clone());
+            let launched = launch_receiver(&provisioner, &keepers, &permits, &link, start.clone());
             let result = match failpoint::RECEIVE.around(launched).await {
                 Ok(machine) => Ok(machine),
-                Err(error) => Err(work::failed(&provisioner, &start, error).await),
+                Err(error) => Err(work::diagnose_failure(&provisioner, &start, error).await),
             };
-            News::Launched { vm, number, result }
+            HostEvent::Launched { vm, action_id, result }
         });
     }
 
-    pub(super) fn send(&mut self, vm: VmId, attempt: AttemptId, here: &Here) {
-        let (Some(link), Some(machine)) = (self.link(vm, here), self.machine_of(vm, attempt)) else {
+    pub(super) fn send_migration(&mut self, vm: VmId, attempt: AttemptId, snapshot: &HostSnapshot) {
+        let (Some(link), Some(machine)) = (self.migration_link(vm, snapshot), self.machine_of(vm, attempt)) else {
             return;
         };
-        let (number, news) = (self.begin(vm, Doing::Send), self.teller());
+        let (action_id, events) = (
+            self.begin_action(vm, MachineActivity::SendMigration),
+            self.event_sender(),
+        );
         let operation = link.migration.operation;
         self.spawn(async move {
-            let (progress, seen) = watch::channel(Progress::default());
+            let (progress, seen) = watch::channel(MigrationStats::default());
             let sent = tokio::select! {
                 sent = failpoint::SEND.around(link.send(&machine, progress)) => sent,
-                never = report(vm, operation, seen, news) => match never {},
+                never = report_progress(vm, operation, seen, events) => match never {},
             };
-            let sending = sent.map_or_else(|error| Sending::Failed(chain(&error)), |()| Sending::Sent);
-            News::Sending {
+            let sending = sent.map_or_else(
+                |error| TransferState::Failed(error_chain(&error)),
+                |()| TransferState::Sent,
+            );
+            HostEvent::MigrationProgress {
                 vm,
-                ends: Some(number),
+                finished_action: Some(action_id),
                 sending: (operation, sending),
             }
         });
     }
 
-    pub(super) fn note_sending(&mut self, vm: VmId, ends: Option<u64>, sending: (OperationId, Sending)) {
+    pub(super) fn on_migration_progress(&mut self, vm: VmId, ends: Option<u64>, sending: (OperationId, TransferState)) {
         self.dirty.insert(vm);
-        if ends.is_none_or(|number| self.ended(vm, number)) {
+        if ends.is_none_or(|action_id| self.finish_action(vm, action_id)) {
             self.entries.entry(vm).or_default().sending = Some(sending);
         }
     }
 
-    pub(super) fn arrive(&mut self, vm: VmId, attempt: AttemptId) {
-        let guest = self.guest_told_before(vm, attempt);
-        self.note_guest(vm, attempt, guest);
-        self.recall_ready(vm, attempt);
+    pub(super) fn resume_on_destination(&mut self, vm: VmId, attempt: AttemptId) {
+        let guest = self.stored_guest_status(vm, attempt);
+        self.on_guest_status(vm, attempt, guest);
+        self.restore_readiness(vm, attempt);
         let entry = self.entries.entry(vm).or_default();
-        entry.lease_unsure = entry.holding.as_ref().is_some_and(|holding| holding.seen.leased);
-        let keepers = self.parts.keepers.clone();
-        self.act_on(vm, attempt, Doing::Cont, async move |machine| {
+        entry.lease_unconfirmed = entry.tracked.as_ref().is_some_and(|holding| holding.state.leased);
+        let keepers = self.deps.keepers.clone();
+        self.spawn_action(vm, attempt, MachineActivity::Cont, async move |machine| {
             let arrived = async {
                 keepers.before_arrival(vm).await?;
-                Ok::<_, StartError>(machine.arrive().await?)
+                Ok::<_, StartError>(machine.resume_destination().await?)
             };
-            failpoint::ARRIVE.around(arrived).await.map_err(|error| chain(&error))
+            failpoint::ARRIVE
+                .around(arrived)
+                .await
+                .map_err(|error| error_chain(&error))
         });
     }
 }
 
-pub(super) async fn stay(machine: Machine) -> Result<(), String> {
-    machine.stay().await.map_err(|error| chain(&error))
+pub(super) async fn resume_on_source(machine: Machine) -> Result<(), String> {
+    machine.resume_source().await.map_err(|error| error_chain(&error))
 }
 
 /// Starts a QEMU like that of the source, and checks that the guest can go on in it.
 async fn launch_receiver(
     provisioner: &Provisioner,
     keepers: &Keepers,
-    room: &Semaphore,
-    link: &Link,
-    mut start: Start,
+    permits: &Semaphore,
+    link: &MigrationLink,
+    mut start: StartAttempt,
 ) -> Result<Machine, StartError> {
-    let source = link.description().await?;
+    let source = link.describe_source().await?;
     start.spec = source.spec.clone();
-    let _turn = provisioner.turns.take(start.id).await;
+    let _lock = provisioner.vm_locks.lock(start.id).await;
     let planned = provisioner.plan_incoming(&start, source.incoming.clone());
-    let (_room, mut plan) = work::in_turn(provisioner, room, &start, planned).await?;
-    plan.placed.copies |= link.migration.copies_disks;
+    let (_permit, mut plan) = work::with_launch_permit(provisioner, permits, &start, planned).await?;
+    plan.resources.copies |= link.migration.copies_disks;
     let machine = launch(&provisioner.kvm, plan).await?;
     let checked = async {
-        if let Some(why) = source.obstacle_in(&machine.describe().await?) {
-            return Err(MigrationError::Unfit(why).into());
+        if let Some(why) = source.incompatibility(&machine.describe().await?) {
+            return Err(MigrationError::Incompatible(why).into());
         }
         Ok(keepers.before_receiving(start.id, &start.spec).await?)
     };
@@ -141,27 +156,27 @@ async fn launch_receiver(
 }
 
 /// Tells the loop how far the memory is.
-async fn report(
+async fn report_progress(
     vm: VmId,
     operation: OperationId,
-    progress: watch::Receiver<Progress>,
-    news: mpsc::Sender<News>,
+    progress: watch::Receiver<MigrationStats>,
+    events: mpsc::Sender<HostEvent>,
 ) -> std::convert::Infallible {
     loop {
-        sleep(REPORT_EVERY).await;
+        sleep(REPORT_INTERVAL).await;
         let now = *progress.borrow();
         let mut text = format!(
             "transferring memory: {} MiB sent, at most {} MiB left, {} MiB/s",
-            now.sent_mb, now.left_mb, now.rate_mb
+            now.sent_mb, now.remaining_mb, now.rate_mb
         );
         if now.passes > 1 {
             text = format!("{text}; expected downtime {} ms", now.expected_pause_ms);
         }
-        let sending = (operation, Sending::UnderWay(text));
+        let sending = (operation, TransferState::InProgress(text));
         // The next report replaces one for which the loop has no time.
-        let _ = news.try_send(News::Sending {
+        let _ = events.try_send(HostEvent::MigrationProgress {
             vm,
-            ends: None,
+            finished_action: None,
             sending,
         });
     }

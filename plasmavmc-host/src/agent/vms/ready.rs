@@ -9,87 +9,87 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use plasmavmc_core::view::VmView;
-use plasmavmc_core::vms::ready::way;
+use plasmavmc_core::vms::ready::route;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::qga::{Exec, ExecEnd};
+use plasmavmc_kvm::qga::{ExecExit, GuestExec};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, task};
-use plasmavmc_types::{AgentHealth, AttemptId, BridgeName, ReadyWhen, VmId};
+use plasmavmc_types::{AgentHealth, AttemptId, BridgeName, ReadyCondition, VmId};
 use tokio::net::TcpSocket;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::Vms;
-use super::health::{anew, executes};
-use super::work::News;
+use super::VmManager;
+use super::health::{wait_for_reset_or_stop, wait_until_running};
+use super::work::HostEvent;
 
-const TRY_EVERY: Duration = Duration::from_secs(1);
-const CONNECTS_WITHIN: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Nobody can end a script in a guest. So one that hangs is started again only after this time.
-const SCRIPT_ENDS_WITHIN: Duration = Duration::from_secs(600);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What is known about a machine. Dropping it ends the task that asks.
 #[derive(Debug, Default)]
-pub struct Ready {
+pub struct ReadinessState {
     /// What it was asked for, and since when that has been so.
-    pub known: Option<(ReadyWhen, u64)>,
+    pub passed: Option<(ReadyCondition, u64)>,
     /// What it is asked for, and the task that does it.
-    asking: Option<(ReadyWhen, AbortHandle)>,
+    probe: Option<(ReadyCondition, AbortHandle)>,
 }
 
-impl Drop for Ready {
+impl Drop for ReadinessState {
     fn drop(&mut self) {
-        if let Some((_, asking)) = &self.asking {
+        if let Some((_, asking)) = &self.probe {
             asking.abort();
         }
     }
 }
 
-impl Vms {
+impl VmManager {
     /// Takes over what the previous server process stored, unless the specification may have changed since.
-    pub(super) fn recall_ready(&mut self, vm: VmId, attempt: AttemptId) {
-        let told = self.parts.cache.read(|view| {
+    pub(super) fn restore_readiness(&mut self, vm: VmId, attempt: AttemptId) {
+        let told = self.deps.cache.read(|view| {
             let known = view.vms.get(&vm)?;
             let (record, status) = (&known.record.as_ref()?.value, &known.status.as_ref()?.value);
             let is_current = status.attempt == attempt && status.generation == record.generation().get();
             let when = record.spec().ready_when.clone().filter(|_| is_current);
             when.zip(status.ready_since_ms)
         });
-        if let Some(holding) = self.holding_of(vm, attempt) {
-            holding.ready.known = told;
-            holding.refresh();
+        if let Some(tracked) = self.tracked_machine(vm, attempt) {
+            tracked.ready.passed = told;
+            tracked.refresh();
         }
     }
 
     /// Asks for what the specification says now. If that has changed, an earlier answer no longer counts.
-    pub(super) fn mind_ready(&mut self, vm: VmId, wanted: Option<&ReadyWhen>) {
-        let Some(holding) = self.entries.get_mut(&vm).and_then(|entry| entry.holding.as_mut()) else {
+    pub(super) fn update_readiness_probe(&mut self, vm: VmId, desired: Option<&ReadyCondition>) {
+        let Some(tracked) = self.entries.get_mut(&vm).and_then(|entry| entry.tracked.as_mut()) else {
             return;
         };
-        let asked = holding.ready.asking.as_ref().map(|(when, _)| when);
-        if asked == wanted {
+        let probed = tracked.ready.probe.as_ref().map(|(when, _)| when);
+        if probed == desired {
             return;
         }
-        if asked.is_some() {
-            holding.ready = Ready::default();
-            holding.refresh();
+        if probed.is_some() {
+            tracked.ready = ReadinessState::default();
+            tracked.refresh();
         }
-        if let (Some(when), Some(machine)) = (wanted, &holding.machine) {
-            let (attempt, news, ending) = (machine.key().attempt, self.news.clone(), self.ending.clone());
-            let guest = Guest {
+        if let (Some(when), Some(machine)) = (desired, &tracked.machine) {
+            let (attempt, events, ending) = (machine.key().attempt, self.events.clone(), self.cancel.clone());
+            let guest = ReadinessProbe {
                 vm,
                 machine: machine.clone(),
-                cache: self.parts.cache.clone(),
+                cache: self.deps.cache.clone(),
                 when: when.clone(),
             };
-            let asked = when.clone();
+            let probed = when.clone();
             // What was recalled may be about an earlier specification.
-            let known = holding.ready.known.as_ref().filter(|(asked, _)| asked == when);
+            let known = tracked.ready.passed.as_ref().filter(|(probed, _)| probed == when);
             let since_ms = known.map(|(_, since_ms)| *since_ms);
-            let following = follow(guest, since_ms, move |since_ms| {
-                let (news, ready) = (news.clone(), (asked.clone(), since_ms));
+            let following = probe_loop(guest, since_ms, move |since_ms| {
+                let (events, ready) = (events.clone(), (probed.clone(), since_ms));
                 // An error means that the loop has ended.
-                async move { drop(news.send(News::Ready { vm, attempt, ready }).await) }
+                async move { drop(events.send(HostEvent::Readiness { vm, attempt, ready }).await) }
             });
             let task = self.tasks.spawn(task::boxed(async move {
                 tokio::select! {
@@ -97,36 +97,45 @@ impl Vms {
                     () = following => {}
                 }
             }));
-            holding.ready.asking = Some((when.clone(), task.abort_handle()));
+            tracked.ready.probe = Some((when.clone(), task.abort_handle()));
         }
     }
 
     /// Notes an answer, unless it is about an earlier specification.
-    pub(super) fn note_ready(&mut self, vm: VmId, attempt: AttemptId, (asked, since_ms): (ReadyWhen, Option<u64>)) {
-        let Some(holding) = self.holding_of(vm, attempt) else {
+    pub(super) fn on_readiness(
+        &mut self,
+        vm: VmId,
+        attempt: AttemptId,
+        (probed, since_ms): (ReadyCondition, Option<u64>),
+    ) {
+        let Some(tracked) = self.tracked_machine(vm, attempt) else {
             return;
         };
-        if holding.ready.asking.as_ref().is_some_and(|(when, _)| *when == asked) {
-            holding.ready.known = since_ms.map(|since_ms| (asked, since_ms));
-            holding.refresh();
+        if tracked.ready.probe.as_ref().is_some_and(|(when, _)| *when == probed) {
+            tracked.ready.passed = since_ms.map(|since_ms| (probed, since_ms));
+            tracked.refresh();
             self.dirty.insert(vm);
         }
     }
 }
 
-struct Guest {
+struct ReadinessProbe {
     vm: VmId,
     machine: Machine,
     cache: Cache,
-    when: ReadyWhen,
+    when: ReadyCondition,
 }
 
 /// Asks until the guest is ready, and again after each reset, until the machine is gone. Calls `told` when the answer
 /// changes.
-async fn follow<F: Future<Output = ()>>(guest: Guest, mut since_ms: Option<u64>, told: impl Fn(Option<u64>) -> F) {
+async fn probe_loop<F: Future<Output = ()>>(
+    guest: ReadinessProbe,
+    mut since_ms: Option<u64>,
+    told: impl Fn(Option<u64>) -> F,
+) {
     let mut state = guest.machine.state();
     let mut resets = state.borrow().resets;
-    while executes(&mut state).await {
+    while wait_until_running(&mut state).await {
         let now = state.borrow_and_update().resets;
         if now != resets {
             resets = now;
@@ -135,12 +144,12 @@ async fn follow<F: Future<Output = ()>>(guest: Guest, mut since_ms: Option<u64>,
             }
         }
         if since_ms.is_some() {
-            anew(&mut state, resets).await;
+            wait_for_reset_or_stop(&mut state, resets).await;
             continue;
         }
         let is_ready = tokio::select! {
             is_ready = guest.is_ready() => is_ready,
-            () = anew(&mut state, resets) => continue,
+            () = wait_for_reset_or_stop(&mut state, resets) => continue,
         };
         // An answer from before a reset says nothing about the guest that runs now.
         if is_ready && state.borrow().resets == resets {
@@ -149,13 +158,13 @@ async fn follow<F: Future<Output = ()>>(guest: Guest, mut since_ms: Option<u64>,
             continue;
         }
         tokio::select! {
-            () = sleep(TRY_EVERY) => {}
-            () = anew(&mut state, resets) => {}
+            () = sleep(PROBE_INTERVAL) => {}
+            () = wait_for_reset_or_stop(&mut state, resets) => {}
         }
     }
 }
 
-impl Guest {
+impl ReadinessProbe {
     /// Whether the guest agent answered when it was last checked.
     fn has_agent(&self) -> bool {
         self.cache.read(|view| {
@@ -166,8 +175,8 @@ impl Guest {
 
     async fn is_ready(&self) -> bool {
         match &self.when {
-            ReadyWhen::Port(port) => {
-                let Ok(way) = self.cache.read(|view| way(view, self.vm, *port)) else {
+            ReadyCondition::Port(port) => {
+                let Ok(way) = self.cache.read(|view| route(view, self.vm, *port)) else {
                     return false;
                 };
                 for address in way.addresses {
@@ -178,20 +187,20 @@ impl Guest {
                 }
                 false
             }
-            ReadyWhen::Script(script) => {
+            ReadyCondition::Script(script) => {
                 // An agent does one thing at a time, and one that is absent keeps the check of its health waiting.
                 if !self.has_agent() {
                     return false;
                 }
-                let program = Exec {
+                let program = GuestExec {
                     path: "/bin/sh".to_owned(),
                     args: vec!["-c".to_owned(), script.clone()],
                     env: Vec::new(),
                     input: Vec::new(),
                     output_limit_bytes: 0,
                 };
-                let outcome = self.machine.agent().exec(&program, SCRIPT_ENDS_WITHIN).await;
-                outcome.is_ok_and(|outcome| outcome.end == ExecEnd::Exited(0))
+                let outcome = self.machine.agent().exec(&program, SCRIPT_TIMEOUT).await;
+                outcome.is_ok_and(|outcome| outcome.end == ExecExit::Exited(0))
             }
         }
     }
@@ -206,6 +215,6 @@ async fn connect(guest: SocketAddr, bridge: Option<&BridgeName>) -> io::Result<(
     if let Some(bridge) = bridge {
         socket.bind_device(Some(bridge.as_str().as_bytes()))?;
     }
-    timeout(CONNECTS_WITHIN, socket.connect(guest)).await??;
+    timeout(CONNECT_TIMEOUT, socket.connect(guest)).await??;
     Ok(())
 }

@@ -6,256 +6,276 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::reconcile::{LaunchFailure, LaunchFailureKind, Outcome, Sending, Unchanged};
+use plasmavmc_core::reconcile::{CommandOutcome, FailedDeviceChange, LaunchFailure, LaunchFailureKind, TransferState};
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_disks::replicas::Keepers;
-use plasmavmc_guard::wire::Refusal;
-use plasmavmc_kvm::adopt::Inheritance;
+use plasmavmc_guard::wire::GuardRefusal;
+use plasmavmc_kvm::adopt::AdoptionReport;
 use plasmavmc_kvm::images::ImageError;
 use plasmavmc_kvm::machine::{Machine, MachineError, launch};
-use plasmavmc_kvm::refused::Reason;
+use plasmavmc_kvm::refused::PreflightReason;
 use plasmavmc_kvm::runtime::RuntimeError;
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_net::NetError;
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{WriteError, failpoint};
-use plasmavmc_types::{AttemptId, Generation, OperationId, ReadyWhen, VmId, Volume};
+use plasmavmc_types::{AttemptId, Generation, OperationId, ReadyCondition, VmId, Volume};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::guest::GuestSeen;
-use super::observe::end_of;
+use super::guest::ObservedGuest;
+use super::observe::tail;
 use crate::agent::claims::ClaimError;
 use crate::agent::networks::NetworkError;
-use crate::agent::prepare::{Provisioner, Start, StartError};
+use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
 
 /// Timeout for preparing what a VM needs before its QEMU is started; creating its disks takes longest. QEMU itself has
 /// deadlines of its own. The wait for other launches does not count, because they all end.
-const READY_WITHIN: Duration = Duration::from_secs(120);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Part of QEMU's error message when another process has locked the disk.
-const LOCK_WORDS: &str = "Failed to get";
+const LOCK_ERROR_TEXT: &str = "Failed to get";
 
 /// Messages to the loop.
 #[derive(Debug)]
-pub enum News {
+pub enum HostEvent {
     /// The host shuts down without a quorum. Answered with the number of guests that still execute.
-    Departs {
+    HostShutdown {
         until_ms: u64,
         executing: tokio::sync::oneshot::Sender<usize>,
     },
-    Wrote {
+    WriteFinished {
         vm: VmId,
-        number: u64,
+        action_id: u64,
         result: Result<u64, WriteError>,
     },
     Launched {
         vm: VmId,
-        number: u64,
-        result: Result<Machine, Failed>,
+        action_id: u64,
+        result: Result<Machine, FailedStart>,
     },
     /// Volumes were created or removed: contains those that exist now, or the failure.
-    Disks {
+    VolumesChanged {
         vm: VmId,
-        number: u64,
-        outcome: (AttemptId, Result<BTreeSet<Volume>, Failed>),
+        action_id: u64,
+        outcome: (AttemptId, Result<BTreeSet<Volume>, FailedStart>),
     },
     /// A user has deleted a volume that the VM no longer names.
     VolumeDeleted { vm: VmId, volume: Volume },
     /// The change of a device has ended.
-    Device {
+    DevicesChanged {
         vm: VmId,
-        number: u64,
+        action_id: u64,
         generation: Generation,
         /// Those that were tried.
         changes: Vec<DeviceChange>,
         /// Those of them that failed.
-        unchanged: Vec<Unchanged>,
+        failed_changes: Vec<FailedDeviceChange>,
     },
     /// An action on a machine has ended.
-    Acted {
+    ActionFinished {
         vm: VmId,
-        number: u64,
+        action_id: u64,
         result: Result<(), String>,
     },
     /// An order has ended. Without an outcome, the view shows the result.
-    Ordered {
+    PowerActionFinished {
         vm: VmId,
-        number: u64,
-        outcome: Option<Outcome>,
+        action_id: u64,
+        outcome: Option<CommandOutcome>,
     },
     /// How far the memory of a VM is sent. `ends`: the number of that work, if it has ended.
-    Sending {
+    MigrationProgress {
         vm: VmId,
-        ends: Option<u64>,
-        sending: (OperationId, Sending),
+        finished_action: Option<u64>,
+        sending: (OperationId, TransferState),
     },
     /// The guard has frozen the VM.
     Frozen { vm: VmId, attempt: AttemptId },
     /// A freeze, a thaw or a change of the lease has ended.
-    Held {
+    LeaseActionFinished {
         vm: VmId,
-        number: u64,
+        action_id: u64,
         result: Result<(), String>,
     },
     /// A VM that could not be taken over was checked again.
-    LookedAgain { vm: VmId, number: u64, found: Inheritance },
+    AdoptionRetried {
+        vm: VmId,
+        action_id: u64,
+        found: AdoptionReport,
+    },
     /// The state of the machine has changed.
-    Changed { vm: VmId, attempt: AttemptId },
-    Agent {
+    StateChanged { vm: VmId, attempt: AttemptId },
+    GuestStatus {
         vm: VmId,
         attempt: AttemptId,
-        guest: GuestSeen,
+        guest: ObservedGuest,
     },
     /// Since when the guest has been ready, and what it was asked for.
-    Ready {
+    Readiness {
         vm: VmId,
         attempt: AttemptId,
-        ready: (ReadyWhen, Option<u64>),
+        ready: (ReadyCondition, Option<u64>),
     },
 }
 
 /// A failed launch.
 #[derive(Debug)]
-pub struct Failed {
+pub struct FailedStart {
     pub failure: LaunchFailure,
     /// The VM's directory still exists: something in it could not be ended, or was there before.
-    pub is_left: bool,
+    pub has_leftovers: bool,
 }
 
 /// Starts the QEMU of a VM. Its guest does not execute yet.
 pub async fn start(
     provisioner: Arc<Provisioner>,
     keepers: Keepers,
-    room: Arc<Semaphore>,
-    start: Start,
-) -> Result<Machine, Failed> {
+    permits: Arc<Semaphore>,
+    start: StartAttempt,
+) -> Result<Machine, FailedStart> {
     let started = async {
         let is_replicated = keepers.before_start(start.id, &start.spec).await?;
-        let _turn = provisioner.turns.take(start.id).await;
-        let (_room, mut plan) = in_turn(&provisioner, &room, &start, provisioner.plan(&start)).await?;
-        plan.placed.copies |= is_replicated;
+        let _lock = provisioner.vm_locks.lock(start.id).await;
+        let (_permit, mut plan) = with_launch_permit(&provisioner, &permits, &start, provisioner.plan(&start)).await?;
+        plan.resources.copies |= is_replicated;
         let launched = failpoint::LAUNCH.around(launch(&provisioner.kvm, plan)).await;
         launched.map_err(StartError::from)
     };
     match started.await {
         Ok(machine) => Ok(machine),
-        Err(error) => Err(failed(&provisioner, &start, error).await),
+        Err(error) => Err(diagnose_failure(&provisioner, &start, error).await),
     }
 }
 
 /// Creates the volumes that the VM should have and never had.
-pub async fn make_disks(provisioner: Arc<Provisioner>, room: Arc<Semaphore>, start: Start) -> Result<(), Failed> {
-    match in_turn(&provisioner, &room, &start, provisioner.make_disks(&start)).await {
+pub async fn create_disks(
+    provisioner: Arc<Provisioner>,
+    permits: Arc<Semaphore>,
+    start: StartAttempt,
+) -> Result<(), FailedStart> {
+    match with_launch_permit(&provisioner, &permits, &start, provisioner.create_disks(&start)).await {
         Ok(_) => Ok(()),
-        Err(error) => Err(failed(&provisioner, &start, error).await),
+        Err(error) => Err(diagnose_failure(&provisioner, &start, error).await),
     }
 }
 
 /// Does one piece of work for a VM when a slot is free. While the VM's storage does not answer, it takes no slot from
 /// others.
-pub(super) async fn in_turn<'a, T>(
+pub(super) async fn with_launch_permit<'a, T>(
     provisioner: &Provisioner,
-    room: &'a Semaphore,
-    start: &Start,
+    permits: &'a Semaphore,
+    start: &StartAttempt,
     work: impl Future<Output = Result<T, StartError>>,
 ) -> Result<(Option<SemaphorePermit<'a>>, T), StartError> {
     let storage = &provisioner.storage;
-    let places = storage::below(&start.spec, provisioner.pools());
-    storage.answers(&places).await?;
+    let locations = storage::vm_locations(&start.spec, provisioner.pools());
+    storage.check_responsive(&locations).await?;
     let worked = async {
         // The semaphore is never closed.
-        let room = room.acquire().await.ok();
-        let done = tokio::time::timeout(READY_WITHIN, work).await;
-        let done = done.map_err(|_| StartError::NotReady { within: READY_WITHIN })??;
-        Ok((room, done))
+        let permits = permits.acquire().await.ok();
+        let done = tokio::time::timeout(PREPARE_TIMEOUT, work).await;
+        let done = done.map_err(|_| StartError::TimedOut {
+            timeout: PREPARE_TIMEOUT,
+        })??;
+        Ok((permits, done))
     };
     tokio::select! {
-        silence = storage.falls_silent(&places) => Err(silence.into()),
+        silence = storage.wait_unresponsive(&locations) => Err(silence.into()),
         worked = worked => worked,
     }
 }
 
-pub(super) async fn failed(provisioner: &Provisioner, start: &Start, error: StartError) -> Failed {
+pub(super) async fn diagnose_failure(
+    provisioner: &Provisioner,
+    start: &StartAttempt,
+    error: StartError,
+) -> FailedStart {
     let (vm, attempt) = (start.id, start.attempt);
     // If the storage does not answer now, that is the cause, whatever the error was.
-    let places = storage::below(&start.spec, provisioner.pools());
-    let silence = provisioner.storage.answers(&places).await.err();
+    let locations = storage::vm_locations(&start.spec, provisioner.pools());
+    let silence = provisioner.storage.check_responsive(&locations).await.err();
     let error = silence.map_or(error, StartError::from);
     let failure = LaunchFailure {
         attempt,
-        kind: kind_of(&error),
-        text: text_of(&error),
+        kind: failure_kind(&error),
+        text: failure_message(&error),
     };
     tracing::warn!(%vm, %attempt, kind = ?failure.kind, "VM failed to start: {}", failure.text);
     let directory = provisioner.kvm.vms.join(vm.to_string());
     // A directory that cannot be checked counts as existing.
-    let is_left = tokio::fs::try_exists(directory).await.unwrap_or(true);
-    Failed { failure, is_left }
+    let has_leftovers = tokio::fs::try_exists(directory).await.unwrap_or(true);
+    FailedStart { failure, has_leftovers }
 }
 
-pub(super) fn kind_of(error: &StartError) -> LaunchFailureKind {
+pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
     if matches!(
         error,
-        StartError::Pool(_) | StartError::VolumeGone { .. } | StartError::Copies(_)
+        StartError::Pool(_) | StartError::VolumeMissing { .. } | StartError::Replication(_)
     ) {
         return LaunchFailureKind::NoDisks;
     }
-    let is_locked = match error {
-        StartError::Refused(refusals) => refusals
-            .iter()
-            .all(|refused| matches!(refused.reason, Reason::InUse { .. } | Reason::StorageHangs { .. })),
-        StartError::Machine(MachineError::EndedAtStart { said } | MachineError::Monitor { said, .. }) => {
-            said.contains(LOCK_WORDS) && said.contains("lock")
+    let should_wait = match error {
+        StartError::Refused(refusals) => refusals.iter().all(|refused| {
+            matches!(
+                refused.reason,
+                PreflightReason::InUse { .. } | PreflightReason::StorageHangs { .. }
+            )
+        }),
+        StartError::Machine(MachineError::ExitedAtStart { output } | MachineError::Monitor { output, .. }) => {
+            output.contains(LOCK_ERROR_TEXT) && output.contains("lock")
         }
         StartError::Machine(MachineError::Runtime(RuntimeError::Locked { .. })) => true,
         // Usually a base image.
-        StartError::Image(ImageError::Failed { complaint, .. }) => complaint.contains(LOCK_WORDS),
+        StartError::Image(ImageError::Failed { message, .. }) => message.contains(LOCK_ERROR_TEXT),
         // The bridge may be created later, as libvirt and Docker do when a host boots. A name may still be taken by a
         // QEMU that is stopping.
         StartError::Taps(error) => matches!(
             error,
             TapError::NoSuchNetwork { .. } | TapError::NoSuchBridge { .. } | TapError::NameTaken { .. }
         ),
-        StartError::Card { source, .. } => matches!(source, NetError::AddressInUse { .. }),
-        StartError::Silent(_) | StartError::Copy(_) => true,
+        StartError::Uplink { source, .. } => matches!(source, NetError::AddressInUse { .. }),
+        StartError::StorageUnresponsive(_) | StartError::ImageCopy(_) => true,
         // Another host may have what this one cannot have.
         StartError::Networks(error) => !matches!(error, NetworkError::Refused { .. }),
         // This host has not received the new placement yet.
         StartError::Claim(error) => matches!(error, ClaimError::Superseded { .. }),
         // The next heartbeat renews the lease.
         StartError::Machine(MachineError::GuardClient(error)) => {
-            matches!(error.refusal(), Some(Refusal::LeaseOver { .. } | Refusal::NoLease))
+            matches!(
+                error.refusal(),
+                Some(GuardRefusal::LeaseOver { .. } | GuardRefusal::NoLease)
+            )
         }
         _ => false,
     };
-    match (is_locked, error.is_final()) {
-        (true, _) => LaunchFailureKind::Waits,
+    match (should_wait, error.is_final()) {
+        (true, _) => LaunchFailureKind::ResourceBusy,
         (false, true) => LaunchFailureKind::Refused,
-        (false, false) => LaunchFailureKind::Broke,
+        (false, false) => LaunchFailureKind::Transient,
     }
 }
 
-fn text_of(error: &StartError) -> String {
+fn failure_message(error: &StartError) -> String {
     match error {
-        StartError::Machine(MachineError::EndedAtStart { said }) => {
-            format!("QEMU exited before the guest started: {}", end_of(said))
+        StartError::Machine(MachineError::ExitedAtStart { output }) => {
+            format!("QEMU exited before the guest started: {}", tail(output))
         }
-        error => chain(error),
+        error => error_chain(error),
     }
 }
 
 /// Lets the guest execute for the first time.
-pub async fn let_loose(machine: Machine) -> Result<(), String> {
+pub async fn start_guest(machine: Machine) -> Result<(), String> {
     failpoint::CONT
         .around(machine.cont())
         .await
-        .map_err(|error| chain(&error))
+        .map_err(|error| error_chain(&error))
 }
 
 /// Kills the machine. If it is already gone, that is a success.
 pub async fn kill(machine: Machine) -> Result<(), String> {
     match failpoint::KILL.around(machine.kill()).await {
         Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
-        killed => killed.map_err(|error| chain(&error)),
+        killed => killed.map_err(|error| error_chain(&error)),
     }
 }

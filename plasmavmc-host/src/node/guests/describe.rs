@@ -4,40 +4,40 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use plasmavmc_api::error::ApiError;
-use plasmavmc_kvm::qga::Agent;
+use plasmavmc_kvm::qga::QgaClient;
 use plasmavmc_proto::api::{DescribeGuestRequest, GuestFileSystem, GuestInfo, GuestInterface};
 use plasmavmc_store::clock::wall_ms;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::{answers, machine_of};
-use crate::node::Host;
+use super::{find_machine, ping_agent};
+use crate::node::LocalNode;
 
 /// For all questions together.
-const WITHIN: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// A guest must not make an answer as long as it likes.
-const MOST_ITEMS: usize = 100;
-const LONGEST_TEXT: usize = 256;
-const FILE_BYTES: usize = 256;
+const MAX_ITEMS: usize = 100;
+const MAX_TEXT_CHARS: usize = 256;
+const MAX_FILE_BYTES: usize = 256;
 
 /// An agent, and how long it may take.
-struct Asked<'a> {
-    agent: &'a Agent,
+struct GuestQuery<'a> {
+    agent: &'a QgaClient,
     deadline: Instant,
 }
 
-impl Asked<'_> {
-    fn left(&self) -> Duration {
+impl GuestQuery<'_> {
+    fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    async fn ask(&self, command: &str) -> Value {
-        let answer = self.agent.execute_raw(command, Value::Null, self.left()).await;
+    async fn execute(&self, command: &str) -> Value {
+        let answer = self.agent.execute_raw(command, Value::Null, self.remaining()).await;
         answer.unwrap_or_default()
     }
 
     async fn read(&self, path: &str) -> String {
-        let file = self.agent.read_file(path, FILE_BYTES, self.left()).await;
+        let file = self.agent.read_file(path, MAX_FILE_BYTES, self.remaining()).await;
         file.map_or_else(
             |_| String::new(),
             |file| String::from_utf8_lossy(&file.bytes).trim().to_owned(),
@@ -45,20 +45,20 @@ impl Asked<'_> {
     }
 }
 
-pub async fn describe(place: &Host, request: DescribeGuestRequest) -> Result<GuestInfo, ApiError> {
-    let (_, machine) = machine_of(place, &request.id)?;
-    answers(&machine).await?;
-    let guest = Asked {
+pub async fn describe(local: &LocalNode, request: DescribeGuestRequest) -> Result<GuestInfo, ApiError> {
+    let (_, machine) = find_machine(local, &request.id)?;
+    ping_agent(&machine).await?;
+    let guest = GuestQuery {
         agent: machine.agent(),
-        deadline: Instant::now() + WITHIN,
+        deadline: Instant::now() + TIMEOUT,
     };
     let asked_at_ms = wall_ms();
-    let time = guest.ask("guest-get-time").await;
+    let time = guest.execute("guest-get-time").await;
     let host_ms = asked_at_ms.midpoint(wall_ms());
-    let os = guest.ask("guest-get-osinfo").await;
+    let os = guest.execute("guest-get-osinfo").await;
     let uptime = guest.read("/proc/uptime").await;
     Ok(GuestInfo {
-        hostname: text(&guest.ask("guest-get-host-name").await, "host-name"),
+        hostname: text(&guest.execute("guest-get-host-name").await, "host-name"),
         os: text(&os, "pretty-name"),
         kernel: text(&os, "kernel-release"),
         boot_id: guest.read("/proc/sys/kernel/random/boot_id").await,
@@ -67,11 +67,11 @@ pub async fn describe(place: &Host, request: DescribeGuestRequest) -> Result<Gue
             .next()
             .and_then(|s| s.parse().ok())
             .unwrap_or_default(),
-        agent_version: text(&guest.ask("guest-info").await, "version"),
+        agent_version: text(&guest.execute("guest-info").await, "version"),
         clock_offset_ms: time.as_i64().map_or(0, |time| offset_ms(time, host_ms)),
-        file_systems: file_systems(&guest.ask("guest-get-fsinfo").await),
-        interfaces: interfaces(&guest.ask("guest-network-get-interfaces").await),
-        users: users(&guest.ask("guest-get-users").await),
+        file_systems: file_systems(&guest.execute("guest-get-fsinfo").await),
+        interfaces: interfaces(&guest.execute("guest-network-get-interfaces").await),
+        users: users(&guest.execute("guest-get-users").await),
     })
 }
 
@@ -82,7 +82,7 @@ fn offset_ms(guest_ns: i64, host_ms: u64) -> i64 {
 
 fn text(value: &Value, name: &str) -> String {
     let text = value.get(name).and_then(Value::as_str).unwrap_or_default();
-    text.chars().take(LONGEST_TEXT).collect()
+    text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
 fn number(value: &Value, name: &str) -> u64 {
@@ -90,11 +90,11 @@ fn number(value: &Value, name: &str) -> u64 {
 }
 
 fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten().take(MOST_ITEMS)
+    value.as_array().into_iter().flatten().take(MAX_ITEMS)
 }
 
-fn file_systems(said: &Value) -> Vec<GuestFileSystem> {
-    let mut found: Vec<GuestFileSystem> = items(said)
+fn file_systems(response: &Value) -> Vec<GuestFileSystem> {
+    let mut found: Vec<GuestFileSystem> = items(response)
         .map(|one| GuestFileSystem {
             mountpoint: text(one, "mountpoint"),
             r#type: text(one, "type"),
@@ -106,24 +106,24 @@ fn file_systems(said: &Value) -> Vec<GuestFileSystem> {
     found
 }
 
-fn interfaces(said: &Value) -> Vec<GuestInterface> {
+fn interfaces(response: &Value) -> Vec<GuestInterface> {
     let address = |one: &Value| match number(one, "prefix") {
         0 => text(one, "ip-address"),
         prefix => format!("{}/{prefix}", text(one, "ip-address")),
     };
-    let told = |one: &Value| GuestInterface {
+    let to_proto = |one: &Value| GuestInterface {
         name: text(one, "name"),
         mac: text(one, "hardware-address"),
         addresses: one
             .get("ip-addresses")
             .map_or_else(Vec::new, |all| items(all).map(address).collect()),
     };
-    items(said).map(told).collect()
+    items(response).map(to_proto).collect()
 }
 
 /// Each user once, however many sessions there are.
-fn users(said: &Value) -> Vec<String> {
-    let names: BTreeSet<String> = items(said).map(|one| text(one, "user")).collect();
+fn users(response: &Value) -> Vec<String> {
+    let names: BTreeSet<String> = items(response).map(|one| text(one, "user")).collect();
     names.into_iter().collect()
 }
 
@@ -135,22 +135,22 @@ mod tests {
 
     #[test]
     fn answers_of_the_agent_are_read_and_nonsense_is_left_out() {
-        let said = json!([
+        let response = json!([
             { "mountpoint": "/srv", "type": "xfs" },
             { "mountpoint": "/", "type": "ext4", "total-bytes": 10, "used-bytes": 4, "disk": [] },
         ]);
-        let found = file_systems(&said);
+        let found = file_systems(&response);
         assert_eq!((found[0].mountpoint.as_str(), found[0].used_bytes), ("/", 4));
         assert_eq!((found[1].r#type.as_str(), found[1].total_bytes), ("xfs", 0));
 
         let addresses = json!([{ "ip-address": "10.90.1.10", "prefix": 24 }, { "ip-address": "fe80::1" }]);
-        let said = json!([{ "name": "eth0", "ip-addresses": addresses }, { "name": "down" }]);
-        let found = interfaces(&said);
+        let response = json!([{ "name": "eth0", "ip-addresses": addresses }, { "name": "down" }]);
+        let found = interfaces(&response);
         assert_eq!(found[0].addresses, ["10.90.1.10/24", "fe80::1"]);
         assert!(found[1].addresses.is_empty());
 
-        let said = json!([{ "user": "root" }, { "user": "me" }, { "user": "root" }]);
-        assert_eq!(users(&said), ["me", "root"]);
+        let response = json!([{ "user": "root" }, { "user": "me" }, { "user": "root" }]);
+        assert_eq!(users(&response), ["me", "root"]);
         assert!(file_systems(&json!("what?")).is_empty() && users(&Value::Null).is_empty());
     }
 

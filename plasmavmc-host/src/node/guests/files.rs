@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use plasmavmc_api::connect::{QUEUE, TAKEN_WITHIN};
+use plasmavmc_api::connect::{QUEUE_DEPTH, WRITE_TIMEOUT};
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::guests::Output;
-use plasmavmc_api::shares::Share;
-use plasmavmc_kvm::guests::{FileError, Found, NewFile, look};
+use plasmavmc_api::guests::ResponseStream;
+use plasmavmc_api::permits::ClientPermit;
+use plasmavmc_kvm::guests::{GuestFileError, GuestFileInfo, GuestFileWriter, stat};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::OpenFile;
 use plasmavmc_proto::api::{
@@ -21,15 +21,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{answers, machine_of, refused};
-use crate::node::Host;
+use super::{agent_error, find_machine, ping_agent};
+use crate::node::LocalNode;
 
 /// The agent copies some megabytes per second, so larger files would take hours.
-const MOST_BYTES: u64 = 4 << 30;
-const PART_WITHIN: Duration = Duration::from_secs(30);
+const MAX_FILE_BYTES: u64 = 4 << 30;
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pieces of a file after the first one.
-type Input = BoxStream<'static, Result<WriteGuestFileRequest, Status>>;
+type FileChunks = BoxStream<'static, Result<WriteGuestFileRequest, Status>>;
 
 fn check_path(path: &str) -> Result<(), ApiError> {
     match path.starts_with('/') && !path.ends_with('/') && !path.chars().any(char::is_control) {
@@ -42,17 +42,17 @@ fn check_path(path: &str) -> Result<(), ApiError> {
 }
 
 fn check_size(path: &str, bytes: u64) -> Result<(), ApiError> {
-    match bytes <= MOST_BYTES {
+    match bytes <= MAX_FILE_BYTES {
         true => Ok(()),
-        false => Err(unusable(format!(
+        false => Err(guest_file_error(format!(
             "{path} exceeds the guest agent limit of {} GiB: copy it over the network, for \
              example with SSH",
-            MOST_BYTES >> 30
+            MAX_FILE_BYTES >> 30
         ))),
     }
 }
 
-fn unusable(message: String) -> ApiError {
+fn guest_file_error(message: String) -> ApiError {
     ApiError::Guest {
         code: Code::FailedPrecondition,
         reason: "GUEST_FILE",
@@ -60,28 +60,28 @@ fn unusable(message: String) -> ApiError {
     }
 }
 
-fn failed(machine: &Machine, error: &FileError) -> ApiError {
+fn to_api_error(machine: &Machine, error: &GuestFileError) -> ApiError {
     match error {
-        FileError::Refused { .. } => unusable(error.to_string()),
-        FileError::Agent(error) => refused(machine, error),
+        GuestFileError::Refused { .. } => guest_file_error(error.to_string()),
+        GuestFileError::Agent(error) => agent_error(machine, error),
     }
 }
 
 /// Reads a file of a guest on this host.
 pub async fn read(
-    place: &Host,
-    permit: Share,
+    local: &LocalNode,
+    permit: ClientPermit,
     request: ReadGuestFileRequest,
-) -> Result<Output<ReadGuestFileResponse>, ApiError> {
+) -> Result<ResponseStream<ReadGuestFileResponse>, ApiError> {
     let path = request.path;
     check_path(&path)?;
-    let (_, machine) = machine_of(place, &request.id)?;
-    answers(&machine).await?;
-    let found = look(machine.agent(), &path).await;
-    let found = found.map_err(|error| failed(&machine, &error))?;
+    let (_, machine) = find_machine(local, &request.id)?;
+    ping_agent(&machine).await?;
+    let found = stat(machine.agent(), &path).await;
+    let found = found.map_err(|error| to_api_error(&machine, &error))?;
     check_size(&path, found.bytes)?;
-    let (sender, output) = mpsc::channel(QUEUE);
-    let stop = place.backend.stop.clone();
+    let (sender, output) = mpsc::channel(QUEUE_DEPTH);
+    let stop = local.backend.stop.clone();
     task::spawn(async move {
         let _permit = permit;
         let sent = tokio::select! {
@@ -90,7 +90,7 @@ pub async fn read(
         };
         if let Err(error) = sent {
             // A client that has disconnected needs no reason.
-            let _ = timeout(PART_WITHIN, sender.send(Err(error.into()))).await;
+            let _ = timeout(CHUNK_TIMEOUT, sender.send(Err(error.into()))).await;
         }
     });
     Ok(ReceiverStream::new(output).boxed())
@@ -100,11 +100,11 @@ pub async fn read(
 async fn send(
     machine: &Machine,
     path: &str,
-    found: Found,
+    found: GuestFileInfo,
     sender: &mpsc::Sender<Result<ReadGuestFileResponse, Status>>,
 ) -> Result<(), ApiError> {
-    let agent = |error| refused(machine, &error);
-    let mut file = OpenFile::open(machine.agent(), path, "r", PART_WITHIN)
+    let agent = |error| agent_error(machine, &error);
+    let mut file = OpenFile::open(machine.agent(), path, "r", CHUNK_TIMEOUT)
         .await
         .map_err(agent)?;
     let mut message = ReadGuestFileResponse {
@@ -114,13 +114,13 @@ async fn send(
     };
     let mut bytes = 0;
     loop {
-        let data = file.read(PART_WITHIN).await.map_err(agent)?;
+        let data = file.read(CHUNK_TIMEOUT).await.map_err(agent)?;
         let is_end = data.is_empty();
         bytes += data.len() as u64;
         check_size(path, bytes)?;
         message.data = data;
         if !is_end || message.mode > 0 {
-            let sent = timeout(TAKEN_WITHIN, sender.send(Ok(std::mem::take(&mut message)))).await;
+            let sent = timeout(WRITE_TIMEOUT, sender.send(Ok(std::mem::take(&mut message)))).await;
             if !matches!(sent, Ok(Ok(()))) {
                 return Ok(());
             }
@@ -133,10 +133,10 @@ async fn send(
 
 /// Writes a file into a guest on this host.
 pub async fn write(
-    place: &Host,
-    permit: Share,
+    local: &LocalNode,
+    permit: ClientPermit,
     first: WriteGuestFileRequest,
-    input: Input,
+    input: FileChunks,
 ) -> Result<WriteGuestFileResponse, ApiError> {
     check_path(&first.path)?;
     check_size(&first.path, first.file_bytes.unwrap_or_default())?;
@@ -146,9 +146,9 @@ pub async fn write(
             problem: format!("is {:o}, but must be at most 7777", first.mode),
         });
     }
-    let (_, machine) = machine_of(place, &first.id)?;
-    answers(&machine).await?;
-    let stop = place.backend.stop.clone();
+    let (_, machine) = find_machine(local, &first.id)?;
+    ping_agent(&machine).await?;
+    let stop = local.backend.stop.clone();
     // In a task of its own, which cleans up in the guest even if the client has gone.
     let writing = task::spawn(async move {
         let _permit = permit;
@@ -163,15 +163,15 @@ pub async fn write(
 async fn receive(
     machine: &Machine,
     mut first: WriteGuestFileRequest,
-    input: Input,
+    input: FileChunks,
     stop: &CancellationToken,
 ) -> Result<u64, ApiError> {
-    let begun = NewFile::begin(machine.agent(), &first.path).await;
-    let mut file = begun.map_err(|error| failed(machine, &error))?;
+    let begun = GuestFileWriter::begin(machine.agent(), &first.path).await;
+    let mut file = begun.map_err(|error| to_api_error(machine, &error))?;
     match copy(machine, &mut file, &mut first, input, stop).await {
         Ok(bytes) => {
-            let kept = file.keep(first.mode).await;
-            kept.map_err(|error| failed(machine, &error))?;
+            let kept = file.commit(first.mode).await;
+            kept.map_err(|error| to_api_error(machine, &error))?;
             Ok(bytes)
         }
         Err(error) => {
@@ -183,9 +183,9 @@ async fn receive(
 
 async fn copy(
     machine: &Machine,
-    file: &mut NewFile<'_>,
+    file: &mut GuestFileWriter<'_>,
     first: &mut WriteGuestFileRequest,
-    mut input: Input,
+    mut input: FileChunks,
     stop: &CancellationToken,
 ) -> Result<u64, ApiError> {
     let mut data = std::mem::take(&mut first.data);
@@ -194,10 +194,10 @@ async fn copy(
         bytes += data.len() as u64;
         check_size(&first.path, bytes)?;
         let written = file.write(&data).await;
-        written.map_err(|error| failed(machine, &error))?;
+        written.map_err(|error| to_api_error(machine, &error))?;
         let next = tokio::select! {
             () = stop.cancelled() => return Err(ApiError::Stopping),
-            next = timeout(TAKEN_WITHIN, input.try_next()) => next.map_err(|_| ApiError::RequestLate(TAKEN_WITHIN))?,
+            next = timeout(WRITE_TIMEOUT, input.try_next()) => next.map_err(|_| ApiError::RequestTimeout(WRITE_TIMEOUT))?,
         };
         data = match next? {
             Some(message) => message.data,
@@ -234,6 +234,6 @@ mod tests {
         ] {
             assert_eq!(check_path(path).is_ok(), is_taken, "{path:?}");
         }
-        assert!(check_size("/x", MOST_BYTES).is_ok() && check_size("/x", 100 << 30).is_err());
+        assert!(check_size("/x", MAX_FILE_BYTES).is_ok() && check_size("/x", 100 << 30).is_err());
     }
 }

@@ -10,53 +10,55 @@ pub use describe::describe;
 pub use exec::exec;
 pub use files::{read, write};
 
-use super::Host;
+use super::LocalNode;
 use plasmavmc_api::console::no_connection;
 use plasmavmc_api::error::ApiError;
 use plasmavmc_kvm::guests;
-use plasmavmc_kvm::guests::{ANSWERS_WITHIN, Finding, Health, Installed, Trouble, why_silent};
+use plasmavmc_kvm::guests::{
+    AGENT_TIMEOUT, ComponentHealth, GuestHealthReport, GuestProblem, InstallOutcome, diagnose_unresponsive,
+};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::QgaError;
 use plasmavmc_proto::api::guest_part::State;
 use plasmavmc_proto::api::{
     CheckGuestRequest, GuestChannel, GuestHealth, GuestPart, RepairGuestRequest, RepairGuestResponse,
 };
-use plasmavmc_store::chain::chain;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{millis, wall_ms};
 use plasmavmc_store::task;
 use plasmavmc_types::VmId;
 use tonic::Code;
 
 /// The machine of a VM on this host.
-fn machine_of(place: &Host, called: &str) -> Result<(VmId, Machine), ApiError> {
-    let (vm, name) = place.backend.cache.read(|view| {
-        let vm = place.backend.find_vm(view, called)?;
+fn find_machine(local: &LocalNode, reference: &str) -> Result<(VmId, Machine), ApiError> {
+    let (vm, name) = local.backend.cache.read(|view| {
+        let vm = local.backend.find_vm(view, reference)?;
         let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-        let name = record.map_or_else(|| called.to_owned(), |record| record.value.spec().name.to_string());
+        let name = record.map_or_else(|| reference.to_owned(), |record| record.value.spec().name.to_string());
         Ok::<_, ApiError>((vm, name))
     })?;
-    let machine = place.consoles.machine(vm);
+    let machine = local.consoles.machine(vm);
     let machine = machine.map_err(|error| no_connection(&name, &error.to_string()))?;
     Ok((vm, machine))
 }
 
 /// Makes sure within two seconds that the agent answers, before anything is asked of it.
-async fn answers(machine: &Machine) -> Result<(), ApiError> {
-    let health = machine.agent().health(ANSWERS_WITHIN).await;
-    health.map(drop).map_err(|error| refused(machine, &error))
+async fn ping_agent(machine: &Machine) -> Result<(), ApiError> {
+    let health = machine.agent().ping(AGENT_TIMEOUT).await;
+    health.map(drop).map_err(|error| agent_error(machine, &error))
 }
 
 /// An error of the agent, as an answer to a call.
-fn refused(machine: &Machine, error: &QgaError) -> ApiError {
+fn agent_error(machine: &Machine, error: &QgaError) -> ApiError {
     let (code, reason, message) = match error {
         QgaError::Busy { .. } if !machine.agent().activity().command.is_empty() => {
-            (Code::Aborted, "AGENT_BUSY", chain(error))
+            (Code::Aborted, "AGENT_BUSY", error_chain(error))
         }
         QgaError::NotConnected { .. }
-        | QgaError::NotAnswering { .. }
+        | QgaError::Unresponsive { .. }
         | QgaError::Busy { .. }
         | QgaError::Closed { .. } => {
-            let Trouble { problem, remedy } = why_silent(machine);
+            let GuestProblem { problem, remedy } = diagnose_unresponsive(machine);
             let name = machine.state().borrow().spec.name.to_string();
             let message = format!("the guest agent of {name} is not responding: {problem}; {remedy}");
             (Code::FailedPrecondition, "AGENT_SILENT", message)
@@ -68,45 +70,45 @@ fn refused(machine: &Machine, error: &QgaError) -> ApiError {
             );
             (Code::FailedPrecondition, "AGENT_FORBIDS", message)
         }
-        QgaError::Refused { .. } => (Code::FailedPrecondition, "GUEST_REFUSED", chain(error)),
-        QgaError::BadArguments { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT", chain(error)),
-        QgaError::StillRunning { .. } => (Code::DeadlineExceeded, "PROGRAM_STILL_RUNS", chain(error)),
-        _ => (Code::Unknown, "OUTCOME_UNKNOWN", chain(error)),
+        QgaError::Refused { .. } => (Code::FailedPrecondition, "GUEST_REFUSED", error_chain(error)),
+        QgaError::BadArguments { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT", error_chain(error)),
+        QgaError::StillRunning { .. } => (Code::DeadlineExceeded, "PROGRAM_STILL_RUNS", error_chain(error)),
+        _ => (Code::Unknown, "OUTCOME_UNKNOWN", error_chain(error)),
     };
     ApiError::Guest { code, reason, message }
 }
 
-pub async fn check(place: &Host, request: CheckGuestRequest) -> Result<GuestHealth, ApiError> {
-    let (vm, machine) = machine_of(place, &request.id)?;
+pub async fn check(local: &LocalNode, request: CheckGuestRequest) -> Result<GuestHealth, ApiError> {
+    let (vm, machine) = find_machine(local, &request.id)?;
     // The check itself is a command of the agent.
-    let channel = channel_of(&machine);
+    let channel = channel_status(&machine);
     let health = guests::check(&machine).await;
-    Ok(told(place, vm, &machine, channel, health))
+    Ok(record_health(local, vm, &machine, channel, health))
 }
 
-pub async fn repair(place: &Host, request: RepairGuestRequest) -> Result<RepairGuestResponse, ApiError> {
-    let (vm, machine) = machine_of(place, &request.id)?;
-    let channel = channel_of(&machine);
+pub async fn repair(local: &LocalNode, request: RepairGuestRequest) -> Result<RepairGuestResponse, ApiError> {
+    let (vm, machine) = find_machine(local, &request.id)?;
+    let channel = channel_status(&machine);
     let (mut repaired, health) = guests::repair(&machine).await;
     let mut not_installed = String::new();
-    if health.is_answer() {
+    if health.agent_responded() {
         // It goes on if the client leaves, so that a program that does not report is taken back.
-        let (installer, machine) = (place.installer.clone(), machine.clone());
+        let (installer, machine) = (local.installer.clone(), machine.clone());
         match task::spawn(async move { installer.ensure(vm, &machine).await }).await {
-            Ok(Ok(Installed::Skipped(why))) => why.clone_into(&mut not_installed),
-            Ok(Ok(installed)) => repaired.extend(installed.sentence().map(str::to_owned)),
-            Ok(Err(error)) => not_installed = chain(&error),
-            Err(error) => not_installed = chain(&error),
+            Ok(Ok(InstallOutcome::Skipped(why))) => why.clone_into(&mut not_installed),
+            Ok(Ok(installed)) => repaired.extend(installed.message().map(str::to_owned)),
+            Ok(Err(error)) => not_installed = error_chain(&error),
+            Err(error) => not_installed = error_chain(&error),
         }
     }
     Ok(RepairGuestResponse {
         repaired,
-        health: Some(told(place, vm, &machine, channel, health)),
+        health: Some(record_health(local, vm, &machine, channel, health)),
         not_installed,
     })
 }
 
-fn channel_of(machine: &Machine) -> GuestChannel {
+fn channel_status(machine: &Machine) -> GuestChannel {
     let (connection, activity) = (machine.agent().connection(), machine.agent().activity());
     GuestChannel {
         connected: connection.connected,
@@ -118,13 +120,19 @@ fn channel_of(machine: &Machine) -> GuestChannel {
 }
 
 /// The health as a message. It is kept, so that a later refusal can name what is broken.
-fn told(place: &Host, vm: VmId, machine: &Machine, channel: GuestChannel, health: Health) -> GuestHealth {
-    place.consoles.note_check(vm, &health);
+fn record_health(
+    local: &LocalNode,
+    vm: VmId,
+    machine: &Machine,
+    channel: GuestChannel,
+    health: GuestHealthReport,
+) -> GuestHealth {
+    local.consoles.record_health(vm, &health);
     let parts = health.findings.iter().map(|(part, finding)| {
         let (state, trouble) = match finding {
-            Finding::Fine => (State::Ok, None),
-            Finding::Unknown(trouble) => (State::Unknown, Some(trouble)),
-            Finding::Broken(trouble) => (State::Broken, Some(trouble)),
+            ComponentHealth::Healthy => (State::Ok, None),
+            ComponentHealth::Unknown(trouble) => (State::Unknown, Some(trouble)),
+            ComponentHealth::Broken(trouble) => (State::Broken, Some(trouble)),
         };
         GuestPart {
             name: part.to_string(),
@@ -134,9 +142,9 @@ fn told(place: &Host, vm: VmId, machine: &Machine, channel: GuestChannel, health
         }
     });
     let parts = parts.collect();
-    let answered = machine.agent().activity().answered;
+    let answered = machine.agent().activity().last_response;
     let boot_id = match health.boot_id.as_str() {
-        "" => place.consoles.last_check(vm).map(|known| known.boot_id),
+        "" => local.consoles.last_health(vm).map(|known| known.boot_id),
         known => Some(known.to_owned()),
     };
     GuestHealth {

@@ -11,25 +11,25 @@ use super::*;
 
 const LONG: Duration = Duration::from_secs(3600);
 
-fn request(token: usize, deadline: Instant) -> Request<usize> {
-    Request {
+fn request(token: usize, deadline: Instant) -> SessionRequest<usize> {
+    SessionRequest {
         name: format!("command-{token}"),
         arguments: json!({ "token": token }),
         fd: None,
-        is_urgent: false,
+        is_oob: false,
         deadline,
         token,
     }
 }
 
 /// Writes everything that may be written, and returns the commands that QEMU would read.
-fn flush(session: &mut Session<usize>) -> Vec<Value> {
+fn flush(session: &mut QmpSession<usize>) -> Vec<Value> {
     let written = write_all(session);
     let lines = written.split(|&byte| byte == b'\n').filter(|line| !line.is_empty());
     lines.map(|line| serde_json::from_slice(line).unwrap()).collect()
 }
 
-fn write_all(session: &mut Session<usize>) -> Vec<u8> {
+fn write_all(session: &mut QmpSession<usize>) -> Vec<u8> {
     let mut written = Vec::new();
     while let Some((bytes, _)) = session.transmit() {
         written.extend_from_slice(bytes);
@@ -39,7 +39,7 @@ fn write_all(session: &mut Session<usize>) -> Vec<u8> {
     written
 }
 
-fn receive(session: &mut Session<usize>, text: &str) -> Vec<Output<usize>> {
+fn receive(session: &mut QmpSession<usize>, text: &str) -> Vec<SessionOutput<usize>> {
     let mut outputs = Vec::new();
     session.receive(text.as_bytes(), &mut outputs).unwrap();
     outputs
@@ -52,17 +52,17 @@ fn reply(command: &Value) -> String {
     )
 }
 
-fn answered(token: usize) -> Output<usize> {
-    Output::Done {
+fn answered(token: usize) -> SessionOutput<usize> {
+    SessionOutput::Done {
         token,
-        outcome: Outcome::Answered(Ok(json!(token))),
+        outcome: QmpOutcome::Answered(Ok(json!(token))),
     }
 }
 
 #[test]
 fn no_more_than_the_window_is_ever_unanswered() {
     let later = Instant::now() + LONG;
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     for token in 0..20 {
         session.submit(request(token, later));
     }
@@ -79,7 +79,7 @@ fn no_more_than_the_window_is_ever_unanswered() {
 #[test]
 fn a_late_reply_is_nobodys_and_frees_its_place() {
     let start = Instant::now();
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     for token in 0..WINDOW {
         session.submit(request(token, start));
     }
@@ -90,18 +90,18 @@ fn a_late_reply_is_nobodys_and_frees_its_place() {
     assert_eq!(outputs.len(), WINDOW);
     assert!(outputs.iter().all(|output| matches!(
         output,
-        Output::Done {
-            outcome: Outcome::NoAnswer,
+        SessionOutput::Done {
+            outcome: QmpOutcome::TimedOut,
             ..
         }
     )));
     assert!(flush(&mut session).is_empty(), "QEMU still holds the places");
 
-    assert_eq!(receive(&mut session, &reply(&seen[3])), [Output::Late { id: 4 }]);
+    assert_eq!(receive(&mut session, &reply(&seen[3])), [SessionOutput::Late { id: 4 }]);
     let next = flush(&mut session);
     assert_eq!(next[0]["execute"], "command-50");
     assert!(
-        matches!(receive(&mut session, &reply(&seen[3]))[..], [Output::Stray(_)]),
+        matches!(receive(&mut session, &reply(&seen[3]))[..], [SessionOutput::Stray(_)]),
         "a second time"
     );
     assert_eq!(receive(&mut session, &reply(&next[0])), [answered(50)]);
@@ -110,7 +110,7 @@ fn a_late_reply_is_nobodys_and_frees_its_place() {
 #[test]
 fn what_was_not_sent_is_told_from_what_was() {
     let start = Instant::now();
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     session.submit(request(1, start));
     session.submit(request(2, start));
     // QEMU has received one byte of the first command: the rest has to follow, or the stream is corrupt.
@@ -118,8 +118,8 @@ fn what_was_not_sent_is_told_from_what_was() {
     session.transmitted(1);
     let mut outputs = Vec::new();
     session.expire(start, &mut outputs);
-    let done = |token, outcome| Output::Done { token, outcome };
-    assert_eq!(outputs, [done(2, Outcome::NotSent), done(1, Outcome::NoAnswer)]);
+    let done = |token, outcome| SessionOutput::Done { token, outcome };
+    assert_eq!(outputs, [done(2, QmpOutcome::NotSent), done(1, QmpOutcome::TimedOut)]);
     let rest = session.transmit().map(|(bytes, _)| bytes.to_vec()).unwrap();
     assert_eq!(
         rest,
@@ -134,16 +134,16 @@ fn what_was_not_sent_is_told_from_what_was() {
 #[test]
 fn a_command_of_which_nothing_was_written_is_taken_back() {
     let start = Instant::now();
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     session.submit(request(1, start));
     assert!(session.transmit().is_some());
     let mut outputs = Vec::new();
     session.expire(start, &mut outputs);
     assert_eq!(
         outputs,
-        [Output::Done {
+        [SessionOutput::Done {
             token: 1,
-            outcome: Outcome::NotSent
+            outcome: QmpOutcome::NotSent
         }]
     );
     assert!(session.transmit().is_none());
@@ -152,17 +152,17 @@ fn a_command_of_which_nothing_was_written_is_taken_back() {
 
 #[test]
 fn a_reply_before_the_command_was_sent_is_not_believed() {
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     session.submit(request(1, Instant::now() + LONG));
     assert!(matches!(
         receive(&mut session, "{\"return\":0,\"id\":1}\n")[..],
-        [Output::Stray(_)]
+        [SessionOutput::Stray(_)]
     ));
     assert!(session.transmit().is_some());
     session.transmitted(3);
     assert!(matches!(
         receive(&mut session, "{\"return\":0,\"id\":1}\n")[..],
-        [Output::Stray(_)]
+        [SessionOutput::Stray(_)]
     ));
     write_all(&mut session);
     assert_eq!(receive(&mut session, "{\"return\":1,\"id\":1}\n"), [answered(1)]);
@@ -172,9 +172,9 @@ fn a_reply_before_the_command_was_sent_is_not_believed() {
 fn descriptors_go_one_at_a_time_and_with_the_first_byte() {
     let later = Instant::now() + LONG;
     let descriptor = || Some(OwnedFd::from(std::fs::File::open("/dev/null").unwrap()));
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     for token in 0..2 {
-        session.submit(Request {
+        session.submit(SessionRequest {
             fd: descriptor(),
             ..request(token, later)
         });
@@ -191,13 +191,13 @@ fn descriptors_go_one_at_a_time_and_with_the_first_byte() {
 #[test]
 fn an_urgent_command_is_sent_although_qemu_answers_nothing() {
     let later = Instant::now() + LONG;
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     for token in 0..10 {
         session.submit(request(token, later));
     }
     flush(&mut session);
-    session.submit(Request {
-        is_urgent: true,
+    session.submit(SessionRequest {
+        is_oob: true,
         ..request(10, later)
     });
     let sent = flush(&mut session);
@@ -208,14 +208,14 @@ fn an_urgent_command_is_sent_although_qemu_answers_nothing() {
 #[test]
 fn at_the_end_everybody_learns_whether_his_command_was_sent() {
     let later = Instant::now() + LONG;
-    let mut session = Session::new();
+    let mut session = QmpSession::new();
     for token in 0..3 {
         session.submit(request(token, later));
     }
     let first = session.transmit().unwrap().0.len();
     session.transmitted(first);
     assert!(session.transmit().is_some());
-    let mut ends: Vec<(usize, bool)> = session.end().collect();
+    let mut ends: Vec<(usize, bool)> = session.into_pending().collect();
     ends.sort_unstable();
     assert_eq!(ends, [(0, true), (1, false), (2, false)]);
 }
@@ -262,7 +262,7 @@ struct World {
 }
 
 impl World {
-    fn take_in(&mut self, session: &mut Session<usize>, bytes: &[u8], piece: usize) {
+    fn take_in(&mut self, session: &mut QmpSession<usize>, bytes: &[u8], piece: usize) {
         let mut outputs = Vec::new();
         for piece in bytes.chunks(piece) {
             session.receive(piece, &mut outputs).unwrap();
@@ -270,27 +270,27 @@ impl World {
         self.judge(outputs);
     }
 
-    fn judge(&mut self, outputs: Vec<Output<usize>>) {
+    fn judge(&mut self, outputs: Vec<SessionOutput<usize>>) {
         for output in outputs {
             match output {
-                Output::Done { token, outcome } => {
+                SessionOutput::Done { token, outcome } => {
                     *self.outcomes.entry(token).or_default() += 1;
                     match outcome {
-                        Outcome::Answered(Ok(value)) => assert_eq!(value, json!(token), "another's answer"),
-                        Outcome::Answered(Err(refusal)) => {
+                        QmpOutcome::Answered(Ok(value)) => assert_eq!(value, json!(token), "another's answer"),
+                        QmpOutcome::Answered(Err(refusal)) => {
                             assert_eq!(refusal.class, ErrorClass::Other("Invented".to_owned()));
                             assert_eq!(refusal.text, token.to_string(), "another's refusal");
                         }
-                        Outcome::NotSent | Outcome::NoAnswer => {}
+                        QmpOutcome::NotSent | QmpOutcome::TimedOut => {}
                     }
                 }
-                Output::Event(_) => self.events += 1,
-                Output::Late { .. } | Output::Stray(_) => {}
+                SessionOutput::Event(_) => self.events += 1,
+                SessionOutput::Late { .. } | SessionOutput::Stray(_) => {}
             }
         }
     }
 
-    fn write(&mut self, session: &mut Session<usize>, count: usize) {
+    fn write(&mut self, session: &mut QmpSession<usize>, count: usize) {
         let Some((bytes, _)) = session.transmit() else { return };
         let count = count.min(bytes.len());
         self.written.extend_from_slice(&bytes[..count]);
@@ -317,13 +317,13 @@ proptest! {
     #[test]
     fn every_command_gets_one_outcome_and_its_own(steps in steps(), piece in 1_usize..50) {
         let start = Instant::now();
-        let mut session = Session::new();
+        let mut session = QmpSession::new();
         let mut world = World::default();
         let mut submitted = 0;
         let mut events_sent = 0;
         for step in steps {
             match step {
-                Step::Submit { short } if session.has_room() => {
+                Step::Submit { short } if session.has_space() => {
                     let deadline = if short { start } else { start + LONG };
                     session.submit(request(submitted, deadline));
                     submitted += 1;

@@ -30,9 +30,9 @@ fn memory(node: &str) -> Value {
 }
 
 /// A QEMU whose disk is in its memory.
-async fn start(disk: &Disk) -> (Qemu, Copies) {
+async fn start(disk: &Disk) -> (Qemu, Replication) {
     let directory = tempfile::tempdir().unwrap();
-    let chardev = format!("socket,id=copies,path={},server=on,wait=off", file::COPIES_SOCKET);
+    let chardev = format!("socket,id=copies,path={},server=on,wait=off", file::REPLICATION_SOCKET);
     let child = Command::new("qemu-system-x86_64")
         .current_dir(directory.path())
         .args(["-nodefaults", "-display", "none", "-machine", "none", "-S"])
@@ -48,9 +48,9 @@ async fn start(disk: &Disk) -> (Qemu, Copies) {
     let spec = VmSpec::new(fields).unwrap();
     let begun = Instant::now();
     loop {
-        match Copies::connect(qemu.directory.path(), &spec, None).await {
+        match Replication::connect(qemu.directory.path(), &spec, None).await {
             Ok(copies) => return (qemu, copies),
-            Err(error) => assert!(begun.elapsed() < DISK_COMMAND, "{error}"),
+            Err(error) => assert!(begun.elapsed() < DISK_COMMAND_TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -63,15 +63,15 @@ async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
     let (_qemu, copies) = start(&disk).await;
     let [b, c] = ["b", "c"].map(|copy| ReplicaName::new(copy, 1, 1));
     for name in [&b, &c] {
-        copies.ask("blockdev-add", memory(&name.node(&disk))).await.unwrap();
+        copies.execute("blockdev-add", memory(&name.node(&disk))).await.unwrap();
     }
     let (none, both) = (vec![], vec![b.clone(), c.clone()]);
     let (b, c) = (vec![b], vec![c]);
     let table = [(&none, &b), (&b, &both), (&both, &c), (&c, &b), (&both, &none)];
     let change = async |wanted: &[ReplicaName]| {
         let plans = copies.plan(wanted).await.unwrap();
-        copies.carry_out(plans).await.unwrap();
-        copies.require_members(wanted).await.unwrap();
+        copies.execute_plans(plans).await.unwrap();
+        copies.check_members(wanted).await.unwrap();
     };
     for (before, after) in table {
         change(before).await;
@@ -80,7 +80,7 @@ async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
             change(before).await;
             let mut begun = copies.plan(after).await.unwrap().remove(0);
             begun.truncate(step);
-            copies.qmp.execute_all(begun, COMMAND).await.unwrap();
+            copies.qmp.execute_all(begun, COMMAND_TIMEOUT).await.unwrap();
             change(if step % 2 == 0 { before } else { after }).await;
         }
     }
@@ -134,19 +134,19 @@ async fn cut_during_a_write(disconnects: bool, rounds: u64) {
         let children = json!([memory("own"), node]);
         let set = json!({ "driver": "quorum", "node-name": "set", "vote-threshold": 2, "children": children });
         let added = vec![("blockdev-add", nbd(&node, &socket)), ("blockdev-add", set)];
-        copies.carry_out(vec![added]).await.unwrap();
+        copies.execute_plans(vec![added]).await.unwrap();
 
         let mut events = copies.qmp.events();
         let io = ["qemu-io set \"write 0 4k\"", "qemu-io set flush"];
         let io = io.map(|line| ("human-monitor-command", json!({ "command-line": line })));
         let cut = async {
             while disconnects && events.next().await.unwrap().name != "QUORUM_REPORT_BAD" {}
-            copies.cut(std::slice::from_ref(&name)).await
+            copies.disconnect(std::slice::from_ref(&name)).await
         };
-        let (written, cut) = tokio::join!(biased; copies.carry_out(vec![io.into()]), cut);
+        let (written, cut) = tokio::join!(biased; copies.execute_plans(vec![io.into()]), cut);
         assert!(written.is_ok() && cut.is_ok(), "round {round}: {written:?}, {cut:?}");
         copies
-            .carry_out(vec![vec![remove("set"), remove(&node)]])
+            .execute_plans(vec![vec![remove("set"), remove(&node)]])
             .await
             .unwrap();
     }
@@ -158,7 +158,7 @@ async fn a_silent_replica_is_cut_off_while_qemu_waits_for_it() {
 }
 
 /// A QEMU for a VM with so many disks.
-async fn start_with_disks(count: usize) -> (Qemu, Copies) {
+async fn start_with_disks(count: usize) -> (Qemu, Replication) {
     let disks: Vec<Disk> = (0..count)
         .map(|number| {
             let location = DiskLocation::File { path: "/disk".into() };
@@ -181,13 +181,14 @@ async fn cut_off_in_time(disks: usize, attached: usize) {
     let socket = qemu.directory.path().join("nbd");
     failing_replica(socket.clone(), false).await;
     let replicas = [ReplicaName::new("b", 1, 1)];
-    let nodes = copies.nodes_of(&replicas);
+    let nodes = copies.replica_nodes(&replicas);
     for node in &nodes[..attached] {
-        copies.ask("blockdev-add", nbd(node, &socket)).await.unwrap();
+        copies.execute("blockdev-add", nbd(node, &socket)).await.unwrap();
     }
     let write = json!({ "command-line": format!("qemu-io {} \"write 0 4k\"", nodes[attached - 1]) });
     let begun = Instant::now();
-    let (written, cut) = tokio::join!(biased; copies.ask("human-monitor-command", write), copies.cut(&replicas));
+    let (written, cut) =
+        tokio::join!(biased; copies.execute("human-monitor-command", write), copies.disconnect(&replicas));
     assert!(written.is_ok() && cut.is_ok(), "{written:?}, {cut:?}");
     let took = begun.elapsed();
     assert!(
@@ -214,17 +215,17 @@ async fn cut_silent_and_reset_connections(rounds: u64) {
     failing_replica(reset.clone(), true).await;
     for round in 0..rounds {
         let replicas = [ReplicaName::new("b", round, 1)];
-        let nodes = copies.nodes_of(&replicas);
-        copies.ask("blockdev-add", nbd(&nodes[0], &silent)).await.unwrap();
+        let nodes = copies.replica_nodes(&replicas);
+        copies.execute("blockdev-add", nbd(&nodes[0], &silent)).await.unwrap();
         for node in &nodes[1..] {
-            copies.ask("blockdev-add", nbd(node, &reset)).await.unwrap();
+            copies.execute("blockdev-add", nbd(node, &reset)).await.unwrap();
             let write = json!({ "command-line": format!("qemu-io {node} \"write 0 4k\"") });
-            copies.ask("human-monitor-command", write).await.unwrap();
+            copies.execute("human-monitor-command", write).await.unwrap();
         }
-        let (paused, cut) = tokio::join!(biased; copies.ask("stop", json!({})), copies.cut(&replicas));
+        let (paused, cut) = tokio::join!(biased; copies.execute("stop", json!({})), copies.disconnect(&replicas));
         assert!(paused.is_ok() && cut.is_ok(), "round {round}: {paused:?}, {cut:?}");
         let removals = nodes.iter().map(|node| remove(node)).collect();
-        copies.carry_out(vec![removals]).await.unwrap();
+        copies.execute_plans(vec![removals]).await.unwrap();
     }
 }
 

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_kvm::argv::{Accelerator, CommandLine, HostFacts, Placed, PlacedImage, UefiFirmware, UefiFirmwares};
-use plasmavmc_kvm::argv::{command_line, vm_id_of};
+use plasmavmc_kvm::argv::{
+    Accelerator, CommandLine, QemuCapabilities, ResolvedImage, UefiFirmware, UefiFirmwares, VmResources,
+};
+use plasmavmc_kvm::argv::{command_line, parse_vm_id};
 use plasmavmc_kvm::qemu::QemuVersion;
 use plasmavmc_types::{ShortName, VmId, VmSpec};
 use serde::Deserialize;
@@ -27,7 +29,7 @@ struct File {
 #[serde(deny_unknown_fields)]
 struct FilePlaced {
     #[serde(default)]
-    images: Vec<PlacedImage>,
+    images: Vec<ResolvedImage>,
     #[serde(default)]
     taps: BTreeMap<ShortName, Vec<i32>>,
     seed: Option<String>,
@@ -36,7 +38,7 @@ struct FilePlaced {
 }
 
 fn oldest() -> QemuVersion {
-    QemuVersion::OLDEST
+    QemuVersion::MIN_SUPPORTED
 }
 
 fn tcg() -> Accelerator {
@@ -47,8 +49,8 @@ fn tcg() -> Accelerator {
 pub struct Case {
     pub name: String,
     pub spec: VmSpec,
-    pub host: HostFacts,
-    pub placed: Placed,
+    pub host: QemuCapabilities,
+    pub placed: VmResources,
 }
 
 pub fn id() -> VmId {
@@ -56,7 +58,7 @@ pub fn id() -> VmId {
 }
 
 /// The host of the tests, with the firmware of Debian's ovmf.
-pub fn host(qemu: QemuVersion, accelerator: Accelerator) -> HostFacts {
+pub fn host(qemu: QemuVersion, accelerator: Accelerator) -> QemuCapabilities {
     let firmware = |code: &str, vars: &str| {
         Some(UefiFirmware {
             code: Path::new("/usr/share/OVMF").join(code),
@@ -67,7 +69,7 @@ pub fn host(qemu: QemuVersion, accelerator: Accelerator) -> HostFacts {
         plain: firmware("OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd"),
         secure_boot: firmware("OVMF_CODE_4M.secboot.fd", "OVMF_VARS_4M.ms.fd"),
     };
-    HostFacts {
+    QemuCapabilities {
         qemu,
         accelerator,
         cpu_model: None,
@@ -96,7 +98,7 @@ fn read(path: &Path, images: &str) -> Case {
     let text = std::fs::read_to_string(path).unwrap();
     let text = text.replace("\"/images/", &format!("\"{images}/"));
     let file: File = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let placed = Placed {
+    let placed = VmResources {
         incoming: None,
         images: file.placed.images,
         taps: file.placed.taps,
@@ -136,7 +138,7 @@ fn every_case_has_the_command_line_that_was_reviewed() {
 #[test]
 fn a_qemu_of_ours_is_known_by_its_arguments() {
     for case in all("/images") {
-        assert_eq!(vm_id_of(&case.command_line().arguments), Some(id()), "{}", case.name);
+        assert_eq!(parse_vm_id(&case.command_line().arguments), Some(id()), "{}", case.name);
     }
     let uuid = id().to_string();
     let marked = format!("guest=plasmavmc/{uuid}/a,debug-threads=on");
@@ -148,6 +150,6 @@ fn a_qemu_of_ours_is_known_by_its_arguments() {
         vec!["-name", &marked, "-uuid", &other],
         vec!["-uuid", &uuid, "-name"],
     ] {
-        assert_eq!(vm_id_of(&strange), None, "{strange:?}");
+        assert_eq!(parse_vm_id(&strange), None, "{strange:?}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use plasmavmc_kvm::argv::{Accelerator, Medium, Placed, PlacedImage, command_line};
+use plasmavmc_kvm::argv::{Accelerator, ImageMedium, ResolvedImage, VmResources, command_line};
 use plasmavmc_kvm::qemu::QemuVersion;
 use plasmavmc_types::{
     BackingImage, Cdrom, DirectBoot, Disk, DiskBus, DiskFormat, DiskLocation, Firmware, PoolName, ShortName, VmName,
@@ -52,17 +52,17 @@ fn arguments(paths: &[String; 5], cmdline: &str) -> Option<Vec<String>> {
         cmdline: cmdline.to_owned(),
     });
     let spec = VmSpec::new(fields).ok()?;
-    let placed = Placed {
-        images: vec![PlacedImage {
+    let placed = VmResources {
+        images: vec![ResolvedImage {
             location: pool_location,
             path: volume.into(),
-            medium: Medium::File,
+            medium: ImageMedium::File,
             layers: Vec::new(),
         }],
         uefi_vars: Some(PathBuf::from(vars)),
-        ..Placed::default()
+        ..VmResources::default()
     };
-    let host = host(QemuVersion::OLDEST, Accelerator::Tcg);
+    let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
     Some(command_line(&spec, id(), &host, &placed).ok()?.arguments)
 }
 
@@ -143,11 +143,11 @@ fn a_path_that_means_something_else_to_qemu_is_refused() {
             cmdline: String::new(),
         });
         let spec = VmSpec::new(fields).unwrap();
-        let placed = Placed {
+        let placed = VmResources {
             uefi_vars: Some(vars.into()),
-            ..Placed::default()
+            ..VmResources::default()
         };
-        let host = host(QemuVersion::OLDEST, Accelerator::Tcg);
+        let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
         let refused = command_line(&spec, id(), &host, &placed).unwrap_err();
         assert_eq!(refused.field, field, "{refused}");
     };
@@ -163,11 +163,11 @@ fn a_disk_that_can_have_replicas_is_on_virtio_blk() {
         let mut disk = Disk::new(label("root"), file("/a"), 8);
         disk.bus = bus;
         fields.disks = vec![disk];
-        let placed = Placed {
+        let placed = VmResources {
             copies,
-            ..Placed::default()
+            ..VmResources::default()
         };
-        let host = host(QemuVersion::OLDEST, Accelerator::Tcg);
+        let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
         let line = command_line(&VmSpec::new(fields).unwrap(), id(), &host, &placed);
         assert_eq!(line.is_ok(), is_accepted, "{bus:?}");
         if let Err(refused) = line {

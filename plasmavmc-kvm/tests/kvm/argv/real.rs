@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use plasmavmc_kvm::argv::{
-    Accelerator, Medium, Placed, PlacedImage, PluggedKind, command_line, drive_node, file_node, netdev_id, plug_disk,
-    plug_nic,
+    Accelerator, HotplugKind, ImageMedium, ResolvedImage, VmResources, command_line, drive_node, file_node, netdev_id,
+    plug_disk, plug_nic,
 };
 use plasmavmc_kvm::qemu::{Qemu, QemuVersion};
 use plasmavmc_kvm::runtime::RuntimeDirectory;
@@ -168,8 +168,8 @@ async fn strange_file_names_are_opened_under_their_own_name() {
         fields.disks.push(disk);
     }
     let spec = VmSpec::new(fields).unwrap();
-    let host = host(QemuVersion::OLDEST, Accelerator::Tcg);
-    let line = command_line(&spec, id(), &host, &Placed::default()).unwrap();
+    let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
+    let line = command_line(&spec, id(), &host, &VmResources::default()).unwrap();
     let mut running = Running::start(&line, &root.path().join("vms")).await;
     for (index, name) in names.into_iter().enumerate() {
         let opened = running.path_of(&file_node(&label(&format!("disk{index}")))).await;
@@ -185,8 +185,8 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
         let mut fields = VmSpecFields::new(VmName::new("plug").unwrap(), 1, 64);
         fields.machine = machine.parse().unwrap();
         let spec = VmSpec::new(fields).unwrap();
-        let host = host(QemuVersion::OLDEST, Accelerator::Tcg);
-        let line = command_line(&spec, id(), &host, &Placed::default()).unwrap();
+        let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
+        let line = command_line(&spec, id(), &host, &VmResources::default()).unwrap();
         let mut running = Running::start(&line, &root.path().join("vms")).await;
         let mut slots = line.slots.clone();
         for index in 0..2 {
@@ -195,15 +195,15 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
             let location = DiskLocation::File {
                 path: format!("/volume-{index}").into(),
             };
-            let image = PlacedImage {
+            let image = ResolvedImage {
                 location: location.clone(),
                 path: path.clone(),
-                medium: Medium::File,
+                medium: ImageMedium::File,
                 layers: Vec::new(),
             };
-            let placed = Placed {
+            let placed = VmResources {
                 images: vec![image],
-                ..Placed::default()
+                ..VmResources::default()
             };
             let disk = Disk::new(label(&format!("late{index}")), location, 8);
             let plug = plug_disk(&spec.machine, &mut slots, false, &disk, &placed).unwrap();
@@ -229,7 +229,7 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
         let plug = plug_nic(&spec.machine, &mut slots, &nic, &[]).unwrap();
         running.ask("netdev_add", plug.netdev).await;
         running.ask("netdev_del", json!({ "id": netdev_id(&nic.name) })).await;
-        slots.release(PluggedKind::Nic, &nic.name);
+        slots.release(HotplugKind::Nic, &nic.name);
         assert_eq!(slots, before);
         running.quit().await;
     }

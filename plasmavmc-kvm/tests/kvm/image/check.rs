@@ -3,20 +3,20 @@ use std::io::{BufRead, BufReader, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use plasmavmc_kvm::argv::{Medium, Placed};
-use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::argv::{ImageMedium, VmResources};
+use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{BackingImage, Disk, DiskCache, DiskFormat, DiskLocation, PoolName, ShortName};
 
 use super::{Images, disk, qemu_img};
 
 impl Images {
-    async fn refusal(&self, disk: &Disk) -> Refused {
-        let checked = self.program.check_disk("disks[0]", disk, &Placed::default()).await;
+    async fn refusal(&self, disk: &Disk) -> PreflightError {
+        let checked = self.program.check_disk("disks[0]", disk, &VmResources::default()).await;
         checked.expect_err("taken, but should be refused")
     }
 
     async fn take(&self, disk: &Disk) {
-        let checked = self.program.check_disk("disks[0]", disk, &Placed::default()).await;
+        let checked = self.program.check_disk("disks[0]", disk, &VmResources::default()).await;
         assert_eq!(checked.unwrap().len(), 1 + disk.backing.len());
     }
 }
@@ -87,12 +87,12 @@ async fn good_images_are_taken_with_their_medium() {
         let path = images.create(&format!("{format:?}"), format).await;
         let found = images
             .program
-            .check_disk("d", &disk(&path, format), &Placed::default())
+            .check_disk("d", &disk(&path, format), &VmResources::default())
             .await
             .unwrap();
         assert_eq!(
             (found[0].path.as_path(), found[0].medium),
-            (path.as_path(), Medium::File)
+            (path.as_path(), ImageMedium::File)
         );
     }
 }
@@ -102,13 +102,13 @@ async fn what_is_not_there_or_no_image_is_refused() {
     let images = Images::new().await;
     let refused = images.refusal(&disk(&images.path("none"), DiskFormat::Raw)).await;
     assert_eq!(refused.field, "disks[0].location");
-    assert!(matches!(refused.reason, Reason::Missing { .. }), "{refused}");
+    assert!(matches!(refused.reason, PreflightReason::Missing { .. }), "{refused}");
     let refused = images.refusal(&disk(images.directory.path(), DiskFormat::Raw)).await;
-    assert!(matches!(refused.reason, Reason::NotAFile { .. }), "{refused}");
+    assert!(matches!(refused.reason, PreflightReason::NotAFile { .. }), "{refused}");
     let pipe = images.path("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     let refused = images.refusal(&disk(&pipe, DiskFormat::Raw)).await;
-    assert!(matches!(refused.reason, Reason::NotAFile { .. }), "{refused}");
+    assert!(matches!(refused.reason, PreflightReason::NotAFile { .. }), "{refused}");
     let location = DiskLocation::Volume {
         pool: PoolName::new("nfs").unwrap(),
         volume: ShortName::new("x").unwrap(),
@@ -119,7 +119,10 @@ async fn what_is_not_there_or_no_image_is_refused() {
             ..disk(&pipe, DiskFormat::Raw)
         })
         .await;
-    assert!(matches!(refused.reason, Reason::NotPlaced { .. }), "{refused}");
+    assert!(
+        matches!(refused.reason, PreflightReason::Unresolved { .. }),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
@@ -132,7 +135,7 @@ async fn a_wrong_format_or_size_is_told_from_what_a_guest_wrote() {
     let raw = images.create("a.raw", DiskFormat::Raw).await;
     let refused = images.refusal(&disk(&raw, DiskFormat::Qcow2)).await;
     assert!(
-        matches!(&refused.reason, Reason::WrongFormat { found, .. } if found.starts_with("raw")),
+        matches!(&refused.reason, PreflightReason::WrongFormat { found, .. } if found.starts_with("raw")),
         "{refused}"
     );
 
@@ -148,7 +151,10 @@ async fn a_wrong_format_or_size_is_told_from_what_a_guest_wrote() {
         })
         .await;
     assert_eq!(refused.field, "disks[0].size_mb");
-    assert!(matches!(refused.reason, Reason::SizeDiffers { .. }), "{refused}");
+    assert!(
+        matches!(refused.reason, PreflightReason::SizeMismatch { .. }),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
@@ -158,7 +164,10 @@ async fn a_damaged_image_is_refused() {
         let path = images.create("bad.qcow2", DiskFormat::Qcow2).await;
         patch(&path, offset, bytes);
         let refused = images.refusal(&disk(&path, DiskFormat::Qcow2)).await;
-        assert!(matches!(refused.reason, Reason::Corrupt { .. }), "{offset}: {refused}");
+        assert!(
+            matches!(refused.reason, PreflightReason::Corrupt { .. }),
+            "{offset}: {refused}"
+        );
         std::fs::remove_file(&path).unwrap();
     };
     // An unknown version; where the list of clusters lies; the mark of damage; a name beyond the header.
@@ -169,7 +178,7 @@ async fn a_damaged_image_is_refused() {
     let cut = images.path("cut.qcow2");
     std::fs::write(&cut, b"QFI\xfb\0\0\0\x03").unwrap();
     let refused = images.refusal(&disk(&cut, DiskFormat::Qcow2)).await;
-    assert!(matches!(refused.reason, Reason::Corrupt { .. }), "{refused}");
+    assert!(matches!(refused.reason, PreflightReason::Corrupt { .. }), "{refused}");
 }
 
 #[tokio::test]
@@ -193,7 +202,7 @@ async fn an_image_stands_only_on_what_the_specification_names() {
             let refused = images.refusal(&asked).await;
             assert_eq!(refused.field, "disks[0].backing");
             assert!(
-                matches!(&refused.reason, Reason::BackingDiffers { found, .. } if found == backing),
+                matches!(&refused.reason, PreflightReason::BackingMismatch { found, .. } if found == backing),
                 "{refused}"
             );
         }
@@ -205,7 +214,10 @@ async fn an_image_stands_only_on_what_the_specification_names() {
     images.take(&clone_of(&path, &base, DiskFormat::Raw)).await;
     let alone = images.create("alone.qcow2", DiskFormat::Qcow2).await;
     let refused = images.refusal(&clone_of(&alone, &base, DiskFormat::Raw)).await;
-    assert!(matches!(refused.reason, Reason::BackingUnused { .. }), "{refused}");
+    assert!(
+        matches!(refused.reason, PreflightReason::BackingUnused { .. }),
+        "{refused}"
+    );
     // The image below is looked at as well.
     qemu_img(&[
         "create",
@@ -235,7 +247,10 @@ async fn an_image_stands_only_on_what_the_specification_names() {
         "8M",
     ]);
     let refused = images.refusal(&clone_of(&top, &path, DiskFormat::Qcow2)).await;
-    assert!(matches!(refused.reason, Reason::BackingDiffers { .. }), "{refused}");
+    assert!(
+        matches!(refused.reason, PreflightReason::BackingMismatch { .. }),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
@@ -254,7 +269,10 @@ async fn an_image_that_keeps_its_data_elsewhere_is_refused() {
         "8M",
     ]);
     let refused = images.refusal(&disk(&path, DiskFormat::Qcow2)).await;
-    assert!(matches!(refused.reason, Reason::ExternalData { .. }), "{refused}");
+    assert!(
+        matches!(refused.reason, PreflightReason::ExternalData { .. }),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
@@ -271,14 +289,14 @@ async fn an_image_in_use_is_refused_as_its_qemu_would_refuse_it() {
         let _writer = Holder::start(&path, false);
         for asked in [&writable, &read_only] {
             let refused = images.refusal(asked).await;
-            assert!(matches!(refused.reason, Reason::InUse { .. }), "{refused}");
+            assert!(matches!(refused.reason, PreflightReason::InUse { .. }), "{refused}");
         }
     }
     {
         let _reader = Holder::start(&path, true);
         images.take(&read_only).await;
         let refused = images.refusal(&writable).await;
-        assert!(matches!(refused.reason, Reason::InUse { .. }), "{refused}");
+        assert!(matches!(refused.reason, PreflightReason::InUse { .. }), "{refused}");
     }
     // SIGKILL lets go of it at once.
     images.take(&writable).await;
@@ -296,7 +314,7 @@ async fn a_directory_or_file_that_is_read_only_or_without_direct_io_is_named() {
         ..disk(&path, DiskFormat::Raw)
     };
     let refused = images.refusal(&cached).await;
-    assert!(matches!(refused.reason, Reason::ReadOnly { .. }), "{refused}");
+    assert!(matches!(refused.reason, PreflightReason::ReadOnly { .. }), "{refused}");
     images
         .take(&Disk {
             read_only: true,

@@ -1,9 +1,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use plasmavmc_kvm::argv::{Medium, Placed};
+use plasmavmc_kvm::argv::{ImageMedium, VmResources};
 use plasmavmc_kvm::images::{ImageError, backing_name};
-use plasmavmc_kvm::refused::Reason;
+use plasmavmc_kvm::refused::PreflightReason;
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation};
 
 use super::{Images, disk};
@@ -40,7 +40,7 @@ fn run(program: &str, arguments: &[&str]) {
     assert!(status.success(), "{program} {arguments:?} failed; it needs root");
 }
 
-fn reason_of(error: ImageError) -> Reason {
+fn reason_of(error: ImageError) -> PreflightReason {
     match error {
         ImageError::Refused(refused) => refused.reason,
         other => panic!("{other}"),
@@ -53,12 +53,12 @@ async fn an_image_is_there_as_a_whole_or_not_at_all() {
     let path = images.create("a,b=c.qcow2", DiskFormat::Qcow2).await;
     let info = images
         .program
-        .inspect("x", &path, DiskFormat::Qcow2, Medium::File)
+        .inspect("x", &path, DiskFormat::Qcow2, ImageMedium::File)
         .await
         .unwrap();
     assert_eq!(info.size_bytes, 8 << 20);
     let again = images.program.create("x", &path, DiskFormat::Raw, 1).await.unwrap_err();
-    assert!(matches!(reason_of(again), Reason::Exists { .. }));
+    assert!(matches!(reason_of(again), PreflightReason::Exists { .. }));
     // One that cannot be made leaves nothing.
     let huge = images
         .program
@@ -81,7 +81,7 @@ async fn of_many_who_make_the_same_image_one_wins() {
     for outcome in tasks.join_all().await {
         match outcome {
             Ok(()) => winners += 1,
-            Err(error) => assert!(matches!(reason_of(error), Reason::Exists { .. })),
+            Err(error) => assert!(matches!(reason_of(error), PreflightReason::Exists { .. })),
         }
     }
     assert_eq!((winners, images.names()), (1, vec!["one".to_owned()]));
@@ -122,7 +122,7 @@ async fn a_clone_stands_on_its_base_and_is_never_smaller() {
             .clone_linked("x", &path, (&base, format), Some(7))
             .await
             .unwrap_err();
-        assert!(matches!(reason_of(smaller), Reason::WouldShrink { .. }));
+        assert!(matches!(reason_of(smaller), PreflightReason::WouldShrink { .. }));
         images
             .program
             .clone_linked("x", &path, (&base, format), Some(16))
@@ -131,8 +131,11 @@ async fn a_clone_stands_on_its_base_and_is_never_smaller() {
         // Another host may have the same directory at another path.
         assert_eq!(backing_name(&path).unwrap().as_deref(), Some(base_name));
         let written = disk(&base, format);
-        let refused = images.program.check_disk("x", &written, &Placed::default()).await;
-        assert!(matches!(refused.unwrap_err().reason, Reason::Protected { .. }));
+        let refused = images.program.check_disk("x", &written, &VmResources::default()).await;
+        assert!(matches!(
+            refused.unwrap_err().reason,
+            PreflightReason::WriteProtected { .. }
+        ));
         let location = DiskLocation::File { path: base };
         let clone = Disk {
             backing: vec![BackingImage { location, format }],
@@ -141,7 +144,7 @@ async fn a_clone_stands_on_its_base_and_is_never_smaller() {
         };
         images
             .program
-            .check_disk("x", &clone, &Placed::default())
+            .check_disk("x", &clone, &VmResources::default())
             .await
             .unwrap();
     }
@@ -157,7 +160,7 @@ async fn an_image_grows_and_never_shrinks() {
         let same = images.program.resize("x", &path, format, 16).await.unwrap();
         assert_eq!(same.size_bytes, grown.size_bytes);
         let shrunk = images.program.resize("x", &path, format, 8).await.unwrap_err();
-        assert!(matches!(reason_of(shrunk), Reason::WouldShrink { .. }));
+        assert!(matches!(reason_of(shrunk), PreflightReason::WouldShrink { .. }));
     }
 }
 
@@ -176,6 +179,6 @@ async fn a_full_file_system_is_named_and_left_as_it_was() {
             .contains("which has 1 MB free, but 8 MB are required. Free some space"),
         "{refused}"
     );
-    assert!(matches!(reason_of(refused), Reason::NoSpace { .. }));
+    assert!(matches!(reason_of(refused), PreflightReason::NoSpace { .. }));
     assert_eq!(images.path("full").read_dir().unwrap().count(), 0);
 }

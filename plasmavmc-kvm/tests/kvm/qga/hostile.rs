@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use plasmavmc_kvm::qga::{Exec, ExecEnd, QgaError, ShutdownAnswer, ShutdownMode};
+use plasmavmc_kvm::qga::{ExecExit, GuestExec, QgaError, ShutdownMode, ShutdownReply};
 use plasmavmc_kvm::qmp::ErrorClass;
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ async fn without_a_connection_a_command_fails_at_once() {
 #[tokio::test]
 async fn asked_after_its_health_an_agent_is_given_the_moment_that_qemu_takes_to_connect() {
     let scene = Scene::new();
-    let asked = scene.agent.health(SOON);
+    let asked = scene.agent.ping(SOON);
     let connects = async {
         // As QEMU does after a restart of the server: not at once.
         let refused = scene.ping().await.unwrap_err();
@@ -36,7 +36,7 @@ async fn asked_after_its_health_an_agent_is_given_the_moment_that_qemu_takes_to_
     };
     let (health, ()) = tokio::join!(asked, connects);
     health.unwrap();
-    let never = Scene::new().agent.health(SOON).await.unwrap_err();
+    let never = Scene::new().agent.ping(SOON).await.unwrap_err();
     assert!(matches!(never, QgaError::NotConnected { .. }), "{never}");
 }
 
@@ -48,11 +48,11 @@ async fn a_program_that_was_started_is_never_said_not_to_have_been() {
         assert_eq!(command["execute"], "guest-exec");
         guest.send("{\"return\": {\"pid\": 7}}\n").await;
     };
-    let exec = Exec::new("/bin/true");
+    let exec = GuestExec::new("/bin/true");
     let (outcome, ()) = tokio::join!(scene.agent.exec(&exec, Duration::from_millis(400)), agent_that_dies);
     let error = outcome.unwrap_err();
     assert!(
-        matches!(error, QgaError::StillRunning { pid: 7, .. }) && error.may_be_done(),
+        matches!(error, QgaError::StillRunning { pid: 7, .. }) && error.may_have_executed(),
         "{error}"
     );
 
@@ -68,7 +68,7 @@ async fn a_program_that_was_started_is_never_said_not_to_have_been() {
     let (outcome, ()) = tokio::join!(scene.agent.exec(&exec, SOON), agent_that_forgot);
     let error = outcome.unwrap_err();
     assert!(
-        matches!(error, QgaError::Untold { pid: 8, .. }) && error.may_be_done(),
+        matches!(error, QgaError::ResultUnknown { pid: 8, .. }) && error.may_have_executed(),
         "{error}"
     );
 }
@@ -86,7 +86,7 @@ async fn an_open_port_without_an_agent_is_not_taken_for_one_and_gets_no_command(
         "the guest agent of web-1 did not respond within 0.15 s; check that qemu-guest-agent is \
          running in the guest"
     );
-    assert!(!error.may_be_done());
+    assert!(!error.may_have_executed());
     let good = async {
         // Only syncs are in the port of a guest whose agent starts now.
         let command = guest.serve_sync_until_command().await;
@@ -105,7 +105,7 @@ async fn a_late_answer_is_not_given_to_the_next_command() {
     let (answer, _) = tokio::join!(scene.ping(), slow);
     let error = answer.unwrap_err();
     assert!(
-        matches!(error, QgaError::NoAnswer { .. }) && error.may_be_done(),
+        matches!(error, QgaError::TimedOut { .. }) && error.may_have_executed(),
         "{error}"
     );
     guest.send("{\"return\": \"late\"}\n{\"return\": \"doubled\"}\n").await;
@@ -147,7 +147,7 @@ async fn garbage_marks_and_huge_answers_cost_one_command_at_most() {
     // If the reader had to drop some of it, the answer is missing rather than too long.
     let error = answer.unwrap_err();
     assert!(
-        matches!(error, QgaError::AnswerTooLong { .. } | QgaError::NoAnswer { .. }),
+        matches!(error, QgaError::ResponseTooLong { .. } | QgaError::TimedOut { .. }),
         "{error}"
     );
     scene.assert_next_good_command_works(&mut guest).await;
@@ -165,7 +165,7 @@ async fn a_short_answer_with_very_many_values_is_not_parsed() {
     };
     let (answer, ()) = tokio::join!(scene.agent.execute_raw("guest-get-fsinfo", json!({}), SOON), bomb);
     assert!(
-        matches!(answer, Err(QgaError::AnswerTooLong { .. })),
+        matches!(answer, Err(QgaError::ResponseTooLong { .. })),
         "{:?}",
         answer.map(drop)
     );
@@ -207,7 +207,7 @@ async fn a_connection_that_breaks_ends_the_command_and_the_next_one_works() {
     let (answer, mut guest) = tokio::join!(scene.agent.execute_raw("x", json!({}), SOON), breaks);
     let error = answer.unwrap_err();
     assert!(
-        matches!(error, QgaError::Interrupted { .. }) && error.may_be_done(),
+        matches!(error, QgaError::Interrupted { .. }) && error.may_have_executed(),
         "{error}"
     );
     guest.send("lf\"}\n").await;
@@ -239,7 +239,7 @@ async fn a_shutdown_is_accepted_refused_or_met_with_silence() {
         guest.echo(&sync).await;
     };
     let (answer, ()) = tokio::join!(scene.agent.shutdown(ShutdownMode::PowerDown, SOON), accept);
-    assert_eq!(answer.unwrap(), ShutdownAnswer::Accepted);
+    assert_eq!(answer.unwrap(), ShutdownReply::Accepted);
 
     let refuse = async {
         guest.serve_sync_until_command().await;
@@ -254,7 +254,7 @@ async fn a_shutdown_is_accepted_refused_or_met_with_silence() {
 
     let silent = async { guest.serve_sync_until_command().await };
     let (answer, command) = tokio::join!(scene.agent.shutdown(ShutdownMode::Reboot, SHORT), silent);
-    assert_eq!(answer.unwrap(), ShutdownAnswer::Silent);
+    assert_eq!(answer.unwrap(), ShutdownReply::NoResponse);
     assert_eq!(command["arguments"]["mode"], "reboot");
 }
 
@@ -271,13 +271,13 @@ async fn output_of_a_program_is_cut_at_the_limit_and_says_so() {
             "err-truncated": true } });
         guest.send(&format!("{status}\n")).await;
     };
-    let exec = Exec {
+    let exec = GuestExec {
         output_limit_bytes: 4,
-        ..Exec::new("/bin/true")
+        ..GuestExec::new("/bin/true")
     };
     let (outcome, ()) = tokio::join!(scene.agent.exec(&exec, SOON), run);
     let outcome = outcome.unwrap();
-    assert_eq!(outcome.end, ExecEnd::Signalled(9));
+    assert_eq!(outcome.end, ExecExit::Signalled(9));
     assert_eq!(
         (outcome.stdout.bytes.as_slice(), outcome.stdout.truncated),
         (&b"1234"[..], true)

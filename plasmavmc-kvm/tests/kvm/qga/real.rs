@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::channel::{Channel, ChannelOptions, Console};
-use plasmavmc_kvm::qga::{Agent, AgentOptions, Exec, ExecEnd, FreezeState, QgaError, ShutdownMode};
+use plasmavmc_kvm::qga::{AgentOptions, ExecExit, FreezeState, GuestExec, QgaClient, QgaError, ShutdownMode};
 use rustix::process::Signal;
 
 use crate::qemu::Qemu;
@@ -30,7 +30,7 @@ fn micro() -> PathBuf {
 
 struct Guest {
     qemu: Qemu,
-    agent: Agent,
+    agent: QgaClient,
     console: Console,
 }
 
@@ -39,9 +39,9 @@ impl Guest {
         let directory = tempfile::Builder::new().prefix("kvm-test-").tempdir().unwrap();
         let listen = |name: &str| Channel::listen(&directory.path().join(name), ChannelOptions::default()).unwrap();
         let options = AgentOptions {
-            sync_within: Duration::from_secs(1),
+            sync_timeout: Duration::from_secs(1),
         };
-        let agent = Agent::attach(listen("qga.sock"), "micro", options);
+        let agent = QgaClient::attach(listen("qga.sock"), "micro", options);
         let console = Console::attach(listen("console.sock"), 256 * 1024);
         let (kernel, initrd) = (micro().join("kernel"), micro().join("initrd"));
         let mut args = vec!["-m", "256", "-no-shutdown", "-append", "console=ttyS0 quiet panic=-1"];
@@ -67,7 +67,7 @@ impl Guest {
     async fn ready(&self) {
         let start = Instant::now();
         loop {
-            match self.agent.health(SOON).await {
+            match self.agent.ping(SOON).await {
                 Ok(_) => return,
                 Err(error) => assert!(
                     start.elapsed() < BOOT,
@@ -105,19 +105,19 @@ async fn a_real_agent_does_all_that_is_asked_of_it() {
         "{interfaces:?}"
     );
 
-    let echo = Exec::new("/bin/sh").args(["-c", "cat; echo trouble >&2; exit 3"]);
-    let echo = Exec {
+    let echo = GuestExec::new("/bin/sh").args(["-c", "cat; echo trouble >&2; exit 3"]);
+    let echo = GuestExec {
         input: b"through the guest".to_vec(),
         ..echo
     };
     let outcome = agent.exec(&echo, SOON).await.unwrap();
-    assert_eq!(outcome.end, ExecEnd::Exited(3));
+    assert_eq!(outcome.end, ExecExit::Exited(3));
     assert_eq!(outcome.stdout.bytes, b"through the guest");
     assert_eq!(outcome.stderr.bytes, b"trouble\n");
-    let many = Exec::new("/bin/sh").args(["-c", "head -c 300000 /dev/zero"]);
+    let many = GuestExec::new("/bin/sh").args(["-c", "head -c 300000 /dev/zero"]);
     let outcome = agent
         .exec(
-            &Exec {
+            &GuestExec {
                 output_limit_bytes: 1000,
                 ..many
             },
@@ -126,13 +126,13 @@ async fn a_real_agent_does_all_that_is_asked_of_it() {
         .await
         .unwrap();
     assert_eq!((outcome.stdout.bytes.len(), outcome.stdout.truncated), (1000, true));
-    let sleep = Exec::new("/bin/sleep").args(["30"]);
+    let sleep = GuestExec::new("/bin/sleep").args(["30"]);
     let error = agent.exec(&sleep, Duration::from_secs(1)).await.unwrap_err();
     assert!(
-        matches!(error, QgaError::StillRunning { .. } | QgaError::NoAnswer { .. }),
+        matches!(error, QgaError::StillRunning { .. } | QgaError::TimedOut { .. }),
         "{error}"
     );
-    let error = agent.exec(&Exec::new("/no/such/program"), SOON).await.unwrap_err();
+    let error = agent.exec(&GuestExec::new("/no/such/program"), SOON).await.unwrap_err();
     assert!(matches!(error, QgaError::Refused { .. }), "{error}");
 
     assert_files_round_trip(agent).await;
@@ -141,14 +141,17 @@ async fn a_real_agent_does_all_that_is_asked_of_it() {
         .set_time(Some(Duration::from_secs(2_000_000_000)), SOON)
         .await
         .unwrap();
-    let date = agent.exec(&Exec::new("/bin/date").args(["+%s"]), SOON).await.unwrap();
+    let date = agent
+        .exec(&GuestExec::new("/bin/date").args(["+%s"]), SOON)
+        .await
+        .unwrap();
     let seconds: u64 = String::from_utf8(date.stdout.bytes).unwrap().trim().parse().unwrap();
     assert!((2_000_000_000..2_000_001_000).contains(&seconds), "{seconds}");
     assert_eq!(agent.freeze_state(SOON).await.unwrap(), FreezeState::Thawed);
     guest.close().await;
 }
 
-async fn assert_files_round_trip(agent: &Agent) {
+async fn assert_files_round_trip(agent: &QgaClient) {
     let bytes: Vec<u8> = (0..200_000_u32).map(|number| (number % 251) as u8).collect();
     agent.write_file("/tmp/file", &bytes, SOON).await.unwrap();
     let content = agent.read_file("/tmp/file", bytes.len(), SOON).await.unwrap();
@@ -165,8 +168,8 @@ async fn an_agent_is_found_again_after_its_guest_stood_still_and_is_told_to_powe
     let mut connection = guest.qemu.connect().await;
     guest.ready().await;
     guest.qemu.stop().await;
-    let error = guest.agent.health(SOON).await.unwrap_err();
-    assert!(matches!(error, QgaError::NotAnswering { .. }), "{error}");
+    let error = guest.agent.ping(SOON).await.unwrap_err();
+    assert!(matches!(error, QgaError::Unresponsive { .. }), "{error}");
     guest.qemu.signal(Signal::CONT);
     guest.ready().await;
 

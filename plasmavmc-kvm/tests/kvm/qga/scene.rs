@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::channel::{Channel, ChannelOptions};
-use plasmavmc_kvm::qga::{Agent, AgentOptions, QgaError};
+use plasmavmc_kvm::qga::{AgentOptions, QgaClient, QgaError};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,15 +20,15 @@ pub struct Guest {
 
 pub struct Scene {
     pub directory: TempDir,
-    pub agent: Agent,
+    pub agent: QgaClient,
 }
 
 impl Scene {
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let channel = Channel::listen(&directory.path().join("qga.sock"), ChannelOptions::default()).unwrap();
-        let options = AgentOptions { sync_within: SHORT };
-        let agent = Agent::attach(channel, "web-1", options);
+        let options = AgentOptions { sync_timeout: SHORT };
+        let agent = QgaClient::attach(channel, "web-1", options);
         Self { directory, agent }
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use plasmavmc_kvm::qmp::{Connection, QmpError};
+use plasmavmc_kvm::qmp::{QmpConnection, QmpError};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
@@ -26,7 +26,7 @@ use super::faithful::{Monitor, Peer, SOON};
 const BRIEFLY: Duration = Duration::from_millis(150);
 
 struct Dialogue {
-    connection: Connection,
+    connection: QmpConnection,
     peer: Peer,
     asked: BTreeMap<String, JoinHandle<Result<Value, QmpError>>>,
     ids: Vec<Value>,
@@ -61,7 +61,7 @@ impl Dialogue {
                 *answer == expected
             }
             ("refused", Err(QmpError::Refused { .. }))
-            | ("no-answer", Err(QmpError::NoAnswer { .. }))
+            | ("no-answer", Err(QmpError::TimedOut { .. }))
             | ("interrupted", Err(QmpError::Interrupted { .. })) => true,
             _ => false,
         };
@@ -107,7 +107,7 @@ async fn play(path: &Path) {
     assert!(dialogue.asked.is_empty(), "every command is expected to end");
     if dialogue.ended {
         // The owner connects anew.
-        tokio::time::timeout(SOON, dialogue.connection.qmp.ended())
+        tokio::time::timeout(SOON, dialogue.connection.qmp.closed())
             .await
             .expect("the end is seen");
         (dialogue.connection, dialogue.peer) = monitor.connected().await;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_kvm::qmp::{Connection, connect};
+use plasmavmc_kvm::qmp::{QmpConnection, connect};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -45,7 +45,7 @@ impl Monitor {
     }
 
     /// A connection on which the capabilities are agreed on.
-    pub async fn connected(&self) -> (Connection, Peer) {
+    pub async fn connected(&self) -> (QmpConnection, Peer) {
         let path = self.path();
         let greet = async {
             let mut peer = self.accept().await;

@@ -38,10 +38,10 @@ async fn a_line_without_end_ends_the_connection_and_not_the_memory() {
     let (answer, ()) = tokio::join!(connection.qmp.execute_raw("query-status", Value::Null, SOON), flood);
     let error = answer.unwrap_err();
     assert!(
-        matches!(&error, QmpError::Interrupted { .. }) && error.may_be_done(),
+        matches!(&error, QmpError::Interrupted { .. }) && error.may_have_executed(),
         "{error}"
     );
-    let reason = connection.qmp.ended().await;
+    let reason = connection.qmp.closed().await;
     assert!(matches!(*reason, CloseReason::NotQmp(_)), "{reason}");
 }
 
@@ -78,7 +78,7 @@ async fn a_command_nobody_waits_for_is_taken_back_before_it_is_sent() {
             .qmp
             .execute_raw(&format!("hangs-{number}"), Value::Null, SHORT)
             .await;
-        assert!(matches!(error, Err(QmpError::NoAnswer { .. })));
+        assert!(matches!(error, Err(QmpError::TimedOut { .. })));
     }
     let dropped = connection.qmp.execute_raw("withdrawn", Value::Null, SOON);
     assert!(tokio::time::timeout(SHORT, dropped).await.is_err());

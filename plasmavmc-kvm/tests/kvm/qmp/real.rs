@@ -106,12 +106,12 @@ async fn a_killed_qemu_is_seen_at_once_and_a_command_to_it_says_why() {
     let qmp = qemu.connect().await.qmp;
     let killed = Instant::now();
     qemu.signal(Signal::KILL);
-    let reason = tokio::time::timeout(SOON, qmp.ended()).await.unwrap();
+    let reason = tokio::time::timeout(SOON, qmp.closed()).await.unwrap();
     assert!(matches!(*reason, CloseReason::Eof), "{reason}");
     assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
     let error = qmp.execute_raw("query-status", json!({}), SOON).await.unwrap_err();
     assert!(
-        matches!(error, QmpError::Closed { .. }) && !error.may_be_done(),
+        matches!(error, QmpError::Closed { .. }) && !error.may_have_executed(),
         "{error}"
     );
 }
@@ -123,7 +123,7 @@ async fn a_stopped_qemu_misses_deadlines_and_its_late_answers_disturb_nobody() {
     qemu.stop().await;
     let error = qmp.execute_raw("query-name", json!({}), SHORT).await.unwrap_err();
     assert!(
-        matches!(error, QmpError::NoAnswer { .. }) && error.may_be_done(),
+        matches!(error, QmpError::TimedOut { .. }) && error.may_have_executed(),
         "{error}"
     );
     // Once the window is full of unanswered commands, it is known that nothing was sent.

@@ -3,11 +3,11 @@
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::samples::audit_record;
-use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, Request, Token, Transaction};
+use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, JoinTokenRecord, RequestRecord, Transaction};
 use plasmavmc_types::{Decision, RequestId, TokenId};
 
 use super::played::Played;
-use crate::control::housekeeping::{CALLS_KEPT, DECISIONS_KEPT, REFUSALS_KEPT, REQUESTS_KEPT};
+use crate::control::housekeeping::{MAX_AUDITED_CALLS, MAX_AUDITED_REFUSALS, MAX_DECISIONS, MAX_REQUESTS};
 
 const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -49,10 +49,10 @@ async fn the_newest_decisions_are_kept() {
     })
     .await;
     let controller = cluster.controller(true);
-    let is_kept = |view: &ClusterView| (view.decisions.len() <= DECISIONS_KEPT).then_some(());
+    let is_kept = |view: &ClusterView| (view.decisions.len() <= MAX_DECISIONS).then_some(());
     cluster.until("forgotten", is_kept).await;
     cluster.cache.read(|view| {
-        assert_eq!(view.decisions.len(), DECISIONS_KEPT);
+        assert_eq!(view.decisions.len(), MAX_DECISIONS);
         assert_eq!(view.decisions.first_key_value().unwrap().0.at_ms, 500);
     });
     controller.ends().await;
@@ -61,8 +61,8 @@ async fn the_newest_decisions_are_kept() {
 #[tokio::test(start_paused = true)]
 async fn refused_calls_do_not_displace_the_others() {
     let cluster = Played::of_hosts(1).await;
-    let calls = u64::try_from(CALLS_KEPT).unwrap();
-    let refusals = u64::try_from(REFUSALS_KEPT).unwrap();
+    let calls = u64::try_from(MAX_AUDITED_CALLS).unwrap();
+    let refusals = u64::try_from(MAX_AUDITED_REFUSALS).unwrap();
     // The changes are the oldest, and one of them is too many.
     put_all(&cluster, calls + 1 + refusals + 450, |write, number| {
         let outcome = match number <= calls {
@@ -78,12 +78,12 @@ async fn refused_calls_do_not_displace_the_others() {
     })
     .await;
     let controller = cluster.controller(true);
-    let is_kept = |view: &ClusterView| (view.audit.len() <= CALLS_KEPT + REFUSALS_KEPT).then_some(());
+    let is_kept = |view: &ClusterView| (view.audit.len() <= MAX_AUDITED_CALLS + MAX_AUDITED_REFUSALS).then_some(());
     cluster.until("forgotten", is_kept).await;
     cluster.cache.read(|view| {
         let refused = view.audit.values().filter(|record| record.value.is_refused());
-        assert_eq!(refused.count(), REFUSALS_KEPT);
-        assert_eq!(view.audit.len(), CALLS_KEPT + REFUSALS_KEPT);
+        assert_eq!(refused.count(), MAX_AUDITED_REFUSALS);
+        assert_eq!(view.audit.len(), MAX_AUDITED_CALLS + MAX_AUDITED_REFUSALS);
         assert_eq!(view.audit.first_key_value().unwrap().0.at_ms, 1);
     });
     controller.ends().await;
@@ -98,7 +98,7 @@ async fn requests_and_tokens_are_kept_for_a_day() {
         _ => now_ms - DAY_MS - HOUR_MS,
     };
     put_all(&cluster, 455, |write, number| {
-        let request = Request {
+        let request = RequestRecord {
             content_sha256: [0; 32],
             vm: None,
             operation: None,
@@ -108,7 +108,7 @@ async fn requests_and_tokens_are_kept_for_a_day() {
     })
     .await;
     put_all(&cluster, 255, |write, number| {
-        let token = Token {
+        let token = JoinTokenRecord {
             secret_sha256: [0; 32],
             expires_at_ms: at_ms(number),
             uses_left: 1,
@@ -132,9 +132,9 @@ async fn requests_and_tokens_are_kept_for_a_day() {
 async fn no_more_requests_are_kept_than_there_is_room_for() {
     let cluster = Played::of_hosts(1).await;
     let now_ms = wall_ms();
-    let count = u64::try_from(REQUESTS_KEPT).unwrap() + 450;
+    let count = u64::try_from(MAX_REQUESTS).unwrap() + 450;
     put_all(&cluster, count, |write, number| {
-        let request = Request {
+        let request = RequestRecord {
             content_sha256: [0; 32],
             vm: None,
             operation: None,
@@ -144,7 +144,7 @@ async fn no_more_requests_are_kept_than_there_is_room_for() {
     })
     .await;
     let controller = cluster.controller(true);
-    let has_room = |view: &ClusterView| (view.requests.len() <= REQUESTS_KEPT).then_some(());
+    let has_room = |view: &ClusterView| (view.requests.len() <= MAX_REQUESTS).then_some(());
     cluster.until("forgotten", has_room).await;
     assert!(!is_known(&cluster, 449) && is_known(&cluster, 450));
     controller.ends().await;

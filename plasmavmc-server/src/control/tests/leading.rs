@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chainfire::kv::KvError;
 use plasmavmc_api::caller::Caller;
-use plasmavmc_api::played::Fault;
+use plasmavmc_api::simulated::TxnFault;
 use plasmavmc_api::vms::create;
 use plasmavmc_core::plan::{ControlAction, plan};
 use plasmavmc_core::view::ClusterView;
@@ -14,7 +14,7 @@ use plasmavmc_types::{Incarnation, VmId};
 use tokio::time::Instant;
 
 use super::played::Played;
-use crate::control::{StepReport, step};
+use crate::control::{StepReport, execute_plan};
 
 /// Enough time for many rounds of a controller.
 const WHILE: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ async fn create(cluster: &Played, name: &str) -> VmId {
         memory_mb: 64,
         ..Default::default()
     };
-    let vm = create::create(&cluster.backend, request, Caller::within(WHILE))
+    let vm = create::create(&cluster.backend, request, Caller::admin_with_timeout(WHILE))
         .await
         .unwrap();
     vm.id.parse().unwrap()
@@ -91,7 +91,7 @@ async fn a_store_that_is_away_is_waited_for() {
     tokio::time::sleep(WHILE).await;
     assert_eq!(cluster.cache.read(|view| is_placed(view, vm)), None);
     controller.link.set_down(None);
-    controller.link.next(Fault::Lost);
+    controller.link.inject(TxnFault::RequestLost);
     cluster.until("placed", |view| is_placed(view, vm)).await;
     controller.ends().await;
 }
@@ -102,16 +102,16 @@ async fn a_step_tells_what_became_of_it() {
     for name in ["a", "b", "c"] {
         create(&cluster, name).await;
     }
-    let heard = cluster.cache.heard(Instant::now());
+    let heard = cluster.cache.heartbeat_ages(Instant::now());
     let planned: Vec<ControlAction> = cluster.cache.read(|view| plan(view, &heard, wall_ms()));
     assert_eq!(planned.len(), 3);
-    let report = step(&*cluster.store, planned.clone()).await;
+    let report = execute_plan(&*cluster.store, planned.clone()).await;
     let (done, decisions) = (report.done, report.decisions);
     assert_eq!((done, report.raced, report.failed, decisions), (3, 0, 0, 3));
     assert!(report.revision > 0);
 
     // All actions were decided on a state that has changed since.
-    let again = step(&*cluster.store, planned.clone()).await;
+    let again = execute_plan(&*cluster.store, planned.clone()).await;
     let raced = StepReport {
         raced: 3,
         ..StepReport::default()
@@ -119,7 +119,7 @@ async fn a_step_tells_what_became_of_it() {
     assert_eq!(again, raced);
     let reason = "away".to_owned();
     cluster.link.set_down(Some(KvError::NoLeader { reason }));
-    let away = step(&*cluster.link, planned).await;
+    let away = execute_plan(&*cluster.link, planned).await;
     let failed = StepReport {
         failed: 3,
         ..StepReport::default()

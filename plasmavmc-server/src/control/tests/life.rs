@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plasmavmc_api::caller::Caller;
-use plasmavmc_api::played::Fault;
-use plasmavmc_api::requests::Asked;
-use plasmavmc_api::vms::act::{Order, act};
+use plasmavmc_api::requests::IdempotencyKey;
+use plasmavmc_api::simulated::TxnFault;
+use plasmavmc_api::vms::action::{VmActionRequest, act};
 use plasmavmc_api::vms::{create, update};
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_proto::api;
 use plasmavmc_store::{Key, Transaction};
-use plasmavmc_types::{HostId, HostMode, ObservedState, OperationKind, PowerWanted, VmId};
+use plasmavmc_types::{DesiredPower, HostId, HostMode, ObservedState, OperationKind, VmId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tonic::Code;
@@ -79,8 +79,8 @@ async fn trouble(cluster: &Played, controllers: &mut Vec<Led>, rng: &mut StdRng)
                 ];
                 set_mode(cluster, host, modes[rng.random_range(0..modes.len())]).await;
             }
-            4 => controller.link.next(Fault::AnswerLost),
-            5 => controller.link.next(Fault::Lost),
+            4 => controller.link.inject(TxnFault::ResponseLost),
+            5 => controller.link.inject(TxnFault::RequestLost),
             _ => drop(controller.leads.send(true)),
         }
     }
@@ -125,7 +125,7 @@ fn check_refusal(error: ApiError) {
 }
 
 fn caller(rng: &mut StdRng) -> Caller {
-    Caller::within(Duration::from_millis(rng.random_range(10..20_000)))
+    Caller::admin_with_timeout(Duration::from_millis(rng.random_range(10..20_000)))
 }
 
 async fn create_one(backend: &Backend, name: String, rng: &mut StdRng, request_id: String) -> Result<(), ApiError> {
@@ -177,14 +177,14 @@ async fn order(backend: &Backend, vm: String, rng: &mut StdRng, request_id: &str
         OperationKind::Delete,
     ];
     let kind = kinds[rng.random_range(0..kinds.len())];
-    let asked = Asked::new("Order", request_id, &())?;
-    let mut order = Order::new(vm, kind, rng.random_bool(0.5), 0);
+    let asked = IdempotencyKey::new("Order", request_id, &())?;
+    let mut order = VmActionRequest::new(vm, kind, rng.random_bool(0.5), 0);
     order.force_delete = rng.random_bool(0.5);
     act(backend, order, asked, caller(rng)).await.map(drop)
 }
 
 fn is_at_rest(view: &ClusterView) -> bool {
-    let has_ended = view.operations.values().all(|operation| operation.value.is_ended());
+    let has_ended = view.operations.values().all(|operation| operation.value.is_finished());
     has_ended && view.vms.values().all(is_as_wanted)
 }
 
@@ -195,8 +195,8 @@ fn is_as_wanted(vm: &VmView) -> bool {
     let state = vm.current_status().map(|status| &status.value.state);
     match record.power() {
         _ if record.is_deleted() => false,
-        PowerWanted::On => matches!(state, Some(ObservedState::Running | ObservedState::Paused { .. })),
-        PowerWanted::Off => vm.placement.is_none() || state == Some(&ObservedState::Stopped),
+        DesiredPower::On => matches!(state, Some(ObservedState::Running | ObservedState::Paused { .. })),
+        DesiredPower::Off => vm.placement.is_none() || state == Some(&ObservedState::Stopped),
     }
 }
 
@@ -206,7 +206,7 @@ fn check_truth(cluster: &Played, seed: u64) {
         let runs = |vm: &VmView| {
             vm.record
                 .as_ref()
-                .is_some_and(|record| record.value.power() == PowerWanted::On)
+                .is_some_and(|record| record.value.power() == DesiredPower::On)
         };
         let running = view.vms.iter().filter(|(_, vm)| runs(vm));
         let expected: BTreeMap<VmId, HostId> = running

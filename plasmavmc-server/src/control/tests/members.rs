@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use plasmavmc_types::Address;
 
-use crate::control::OtherMembers;
+use crate::control::PeerProbe;
 
 /// What a member answers.
 #[derive(Debug, Clone, Copy)]
@@ -35,8 +35,8 @@ impl Members {
 }
 
 #[async_trait]
-impl OtherMembers for Members {
-    async fn listens_since(&self, address: &Address) -> Option<u64> {
+impl PeerProbe for Members {
+    async fn listening_since(&self, address: &Address) -> Option<u64> {
         *self.asked.lock().entry(address.to_string()).or_default() += 1;
         let says = self.says.lock().get(address.as_str()).copied();
         match says? {

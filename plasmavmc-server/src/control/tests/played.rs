@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use chainfire::kv::Kv;
-use plasmavmc_api::played::{self, Link};
+use plasmavmc_api::simulated::{self, FaultyLink};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::members::Members;
-use crate::control::{Controller, OtherMembers, Others};
+use crate::control::{Controller, ControllerPeers, PeerProbe};
 
 pub struct Played {
-    pub inner: played::Played,
+    pub inner: simulated::Played,
     /// The other members, as a leader asks them.
     pub members: Arc<Members>,
 }
 
 impl std::ops::Deref for Played {
-    type Target = played::Played;
+    type Target = simulated::Played;
 
-    fn deref(&self) -> &played::Played {
+    fn deref(&self) -> &simulated::Played {
         &self.inner
     }
 }
@@ -27,7 +27,7 @@ impl std::ops::Deref for Played {
 /// A controller whose leadership the test sets.
 pub struct Led {
     /// Its connection to the store.
-    pub link: Arc<Link>,
+    pub link: Arc<FaultyLink>,
     pub leads: watch::Sender<bool>,
     pub stop: CancellationToken,
     controller: Controller,
@@ -36,14 +36,14 @@ pub struct Led {
 impl Led {
     pub async fn ends(self) {
         self.stop.cancel();
-        self.controller.ended().await;
+        self.controller.join().await;
     }
 }
 
 impl Played {
     pub async fn of_hosts(count: usize) -> Self {
         Self {
-            inner: played::Played::of_hosts(count).await,
+            inner: simulated::Played::of_hosts(count).await,
             members: Arc::default(),
         }
     }
@@ -58,11 +58,11 @@ impl Played {
     pub fn controller(&self, leads: bool) -> Led {
         let (leads, leadership) = watch::channel(leads);
         let stop = self.stop.child_token();
-        let link = Arc::new(Link::to(Arc::clone(&self.store)));
+        let link = Arc::new(FaultyLink::new(Arc::clone(&self.store)));
         let kv: Arc<dyn Kv> = Arc::clone(&link) as Arc<dyn Kv>;
-        let others = Others {
-            own: self.backend.host,
-            members: Arc::clone(&self.members) as Arc<dyn OtherMembers>,
+        let others = ControllerPeers {
+            local_host: self.backend.host,
+            members: Arc::clone(&self.members) as Arc<dyn PeerProbe>,
         };
         Led {
             link,

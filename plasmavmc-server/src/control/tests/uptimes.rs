@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::Kv;
-use plasmavmc_api::played::SOON;
+use plasmavmc_api::simulated::SOON;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::Cache;
 use tokio::sync::watch;
@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::members::Says;
 use super::played::{Led, Played};
-use crate::control::uptimes::{Asking, Known};
-use crate::control::{OtherMembers, Others};
+use crate::control::uptimes::{SharedUptimes, UptimePoller};
+use crate::control::{ControllerPeers, PeerProbe};
 
 const FIRST: &str = "127.0.0.1:50051";
 const SECOND: &str = "127.0.0.2:50051";
@@ -28,9 +28,9 @@ async fn restarted() -> (Played, CancellationToken) {
     tokio::time::sleep(Duration::from_millis(100)).await;
     let stop = CancellationToken::new();
     cluster.inner.cache = Cache::start(Arc::clone(&cluster.store) as Arc<dyn Kv>, stop.clone());
-    cluster.cache.listed(SOON).await.unwrap();
+    cluster.cache.wait_until_loaded(SOON).await.unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert!(cluster.cache.listens_since().is_some());
+    assert!(cluster.cache.listening_revision().is_some());
     let (store, ends) = (Arc::clone(&cluster.store), stop.clone());
     tokio::spawn(async move {
         while !ends.is_cancelled() {
@@ -87,25 +87,25 @@ async fn after_a_cold_start_hosts_get_the_time_of_a_boot() {
 }
 
 /// Only the part that asks the members.
-fn asking(cluster: &Played, cache: &Cache) -> (watch::Sender<bool>, Known, tokio::task::JoinHandle<()>) {
+fn asking(cluster: &Played, cache: &Cache) -> (watch::Sender<bool>, SharedUptimes, tokio::task::JoinHandle<()>) {
     let (leads, leadership) = watch::channel(true);
-    let known = Known::new();
-    let others = Others {
-        own: cluster.backend.host,
-        members: Arc::clone(&cluster.members) as Arc<dyn OtherMembers>,
+    let known = SharedUptimes::new();
+    let others = ControllerPeers {
+        local_host: cluster.backend.host,
+        members: Arc::clone(&cluster.members) as Arc<dyn PeerProbe>,
     };
-    let asking = Asking {
-        own: others.own,
+    let asking = UptimePoller {
+        local_host: others.local_host,
         cache: cache.clone(),
         members: others.members,
         leadership,
-        known: known.clone(),
+        shared: known.clone(),
     };
     (leads, known, tokio::spawn(asking.run()))
 }
 
-fn lowest(known: &Known, cache: &Cache) -> Option<u64> {
-    cache.read(|view| known.lowest(None, view, Instant::now()))
+fn lowest(known: &SharedUptimes, cache: &Cache) -> Option<u64> {
+    cache.read(|view| known.lowest_revision(None, view, Instant::now()))
 }
 
 #[tokio::test(start_paused = true)]

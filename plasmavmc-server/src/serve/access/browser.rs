@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderMap, HeaderValue};
-use plasmavmc_api::caller::{Browser, Identity};
-use plasmavmc_api::{ApiError, BrowserError, Member};
-use plasmavmc_core::access::logins::{Holder, holder};
+use plasmavmc_api::caller::{BrowserLogin, Identity};
+use plasmavmc_api::{ApiError, BrowserLoginError, Member};
+use plasmavmc_core::access::logins::{LoginPrincipal, principal};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Secret;
@@ -16,17 +16,17 @@ use plasmavmc_store::{LoginKind, LoginOwner};
 use plasmavmc_types::{Role, TokenId};
 use tokio::time::timeout;
 
-use super::KNOWN_WITHIN;
+use super::USER_LOOKUP_TIMEOUT;
 
 pub const SCHEME: &str = "Browser ";
 /// A login also ends by time alone, when nothing is written.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The `authorization` of a request. That of a browser is completed with its cookie.
 pub fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
     let given = headers.get(AUTHORIZATION)?;
-    let completed = Key::read(given).and_then(|key| {
-        let name = format!("{}=", Browser::cookie(&key.id));
+    let completed = BrowserCredential::parse(given).and_then(|key| {
+        let name = format!("{}=", BrowserLogin::cookie_name(&key.id));
         let lines = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
         let mut cookies = lines.flat_map(|line| line.split(';'));
         let half = cookies.find_map(|cookie| cookie.trim().strip_prefix(&name))?;
@@ -36,13 +36,13 @@ pub fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// `Browser ID.SECRET`.
-pub struct Key {
+pub struct BrowserCredential {
     id: TokenId,
     secret: Secret,
 }
 
-impl Key {
-    pub fn read(authorization: &HeaderValue) -> Option<Self> {
+impl BrowserCredential {
+    pub fn parse(authorization: &HeaderValue) -> Option<Self> {
         let (id, secret) = authorization.to_str().ok()?.strip_prefix(SCHEME)?.split_once('.')?;
         Some(Self {
             id: TokenId::new(id).ok()?,
@@ -51,45 +51,47 @@ impl Key {
     }
 
     /// The login, if it is valid.
-    pub fn find(&self, place: &Member) -> Option<(Identity, Browser)> {
-        let authority = place.authority();
-        place.backend.cache.read(|view| self.find_in(view, &authority))
+    pub fn find(&self, member: &Member) -> Option<(Identity, BrowserLogin)> {
+        let authority = member.ca_fingerprint();
+        member.backend.cache.read(|view| self.find_in(view, &authority))
     }
 
-    fn find_in(&self, view: &ClusterView, authority: &str) -> Option<(Identity, Browser)> {
+    fn find_in(&self, view: &ClusterView, authority: &str) -> Option<(Identity, BrowserLogin)> {
         let login = &view.logins.get(&self.id)?.value;
-        if login.kind != LoginKind::Browser || !self.secret.has_hash(&login.secret_sha256) {
+        if login.kind != LoginKind::Browser || !self.secret.matches_hash(&login.secret_sha256) {
             return None;
         }
-        let (who, role, scope) = match (&login.owner, holder(view, login, authority, wall_ms())?) {
-            (LoginOwner::User { name, .. }, Holder::User(user)) => (name.to_string(), user.role, Scope::of(name, user)),
-            (LoginOwner::Root(who), Holder::Root) => (who.clone(), Role::Admin, Scope::All),
+        let (who, role, scope) = match (&login.owner, principal(view, login, authority, wall_ms())?) {
+            (LoginOwner::User { name, .. }, LoginPrincipal::User(user)) => {
+                (name.to_string(), user.role, Scope::for_user(name, user))
+            }
+            (LoginOwner::Root(who), LoginPrincipal::Root) => (who.clone(), Role::Admin, Scope::All),
             _ => return None,
         };
         let (id, login) = (self.id.clone(), login.clone());
-        Some((Identity { who, role, scope }, Browser { id, login }))
+        Some((Identity { name: who, role, scope }, BrowserLogin { id, login }))
     }
 
-    pub async fn identity(&self, place: &Member) -> Result<Identity, ApiError> {
-        let authority = place.authority();
-        let found = place.backend.wait_for(|view| self.find_in(view, &authority));
-        match timeout(KNOWN_WITHIN, found).await {
+    pub async fn authenticate(&self, member: &Member) -> Result<Identity, ApiError> {
+        let authority = member.ca_fingerprint();
+        let found = member.backend.wait_for(|view| self.find_in(view, &authority));
+        match timeout(USER_LOOKUP_TIMEOUT, found).await {
             Ok(found) => Ok(found?.0),
             // The page would forget its login, although this server has only just started.
-            Err(_) if place.backend.cache.listed(Duration::ZERO).await.is_err() => Err(ApiError::Starting),
-            Err(_) => Err(BrowserError::Ended.into()),
+            Err(_) if member.backend.cache.wait_until_loaded(Duration::ZERO).await.is_err() => Err(ApiError::Starting),
+            Err(_) => Err(BrowserLoginError::Ended.into()),
         }
     }
 
     /// Returns when the login is no longer valid.
-    pub async fn ended(self, place: Arc<Member>) -> ApiError {
+    pub async fn wait_until_invalid(self, member: Arc<Member>) -> ApiError {
         loop {
-            let authority = place.authority();
-            let gone = place
+            let authority = member.ca_fingerprint();
+            let gone = member
                 .backend
                 .wait_for(|view| self.find_in(view, &authority).is_none().then_some(()));
-            if let Ok(gone) = timeout(LOOK_EVERY, gone).await {
-                return gone.err().unwrap_or(BrowserError::Ended.into());
+            if let Ok(gone) = timeout(EXPIRY_CHECK_INTERVAL, gone).await {
+                return gone.err().unwrap_or(BrowserLoginError::Ended.into());
             }
         }
     }

@@ -16,30 +16,31 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use chainfire::transport::Remote;
+use chainfire::transport::PeerInfo;
 use tokio::net::unix::UCred;
 
 /// Its members control the cluster from this machine without a login.
-const GROUP: &str = "plasmavmc";
+const ADMIN_GROUP: &str = "plasmavmc";
 /// Words in the names of programs that connect for guests and containers.
-const FOR_GUESTS: [&str; 4] = ["qemu", "passt", "pasta", "slirp"];
+const GUEST_PROXY_PROGRAMS: [&str; 4] = ["qemu", "passt", "pasta", "slirp"];
 
 /// An IPv6 socket can have an IPv4 connection, whichever kind the other end is.
 const TCP_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 
 /// An open socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Socket {
-    user: u32,
+struct ProcSocket {
+    uid: u32,
     inode: u64,
 }
 
 /// Looks once for each connection.
-pub async fn is_trusted(remote: &Remote) -> bool {
+pub async fn is_trusted(remote: &PeerInfo) -> bool {
     let (client, server) = (remote.address, remote.local);
     let first = || async move {
-        let looked = tokio::task::spawn_blocking(move || server.is_some_and(|server| look(client, server)));
-        looked.await.unwrap_or(false)
+        let checked =
+            tokio::task::spawn_blocking(move || server.is_some_and(|server| is_trusted_tcp_peer(client, server)));
+        checked.await.unwrap_or(false)
     };
     *remote.is_trusted.get_or_init(first).await
 }
@@ -50,8 +51,8 @@ pub fn is_trusted_peer(peer: UCred) -> bool {
     is_trusted_user(peer.uid()) && (peer.uid() != 0 || has_our_capabilities(&process))
 }
 
-fn look(client: SocketAddr, server: SocketAddr) -> bool {
-    let Some(socket) = find(client, server).filter(|socket| is_trusted_user(socket.user)) else {
+fn is_trusted_tcp_peer(client: SocketAddr, server: SocketAddr) -> bool {
+    let Some(socket) = find_client_socket(client, server).filter(|socket| is_trusted_user(socket.uid)) else {
         return false;
     };
     let Ok(processes) = fs::read_dir("/proc") else {
@@ -59,19 +60,19 @@ fn look(client: SocketAddr, server: SocketAddr) -> bool {
     };
     let is_process = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
     let processes = processes.flatten().filter(is_process).map(|process| process.path());
-    let holders: Vec<PathBuf> = processes.filter(|process| may_have(process, socket)).collect();
-    let accepted = TCP_TABLES.map(|path| accepted_from_elsewhere(&fs::read_to_string(path).unwrap_or_default()));
+    let holders: Vec<PathBuf> = processes.filter(|process| may_hold_socket(process, socket)).collect();
+    let accepted = TCP_TABLES.map(|path| inbound_remote_sockets(&fs::read_to_string(path).unwrap_or_default()));
     let forwards = |process: &Path| {
-        let own = sockets_of(process).unwrap_or_default();
+        let own = socket_inodes(process).unwrap_or_default();
         accepted.iter().any(|accepted| !accepted.is_disjoint(&own))
     };
     let is_trusted = |process: &PathBuf| {
-        !connects_for_guests(process) && !forwards(process) && (socket.user != 0 || has_our_capabilities(process))
+        !is_guest_proxy(process) && !forwards(process) && (socket.uid != 0 || has_our_capabilities(process))
     };
     // Root has to be found, to see its capabilities.
-    (socket.user != 0 || !holders.is_empty()) && holders.iter().all(is_trusted)
+    (socket.uid != 0 || !holders.is_empty()) && holders.iter().all(is_trusted)
         // Otherwise a QEMU could have closed it before its descriptors were read.
-        && find(client, server) == Some(socket)
+        && find_client_socket(client, server) == Some(socket)
 }
 
 fn is_trusted_user(user: u32) -> bool {
@@ -97,8 +98,8 @@ fn has_our_capabilities(process: &Path) -> bool {
 }
 
 /// The inodes of the connections that other machines have opened to this one.
-fn accepted_from_elsewhere(table: &str) -> BTreeSet<u64> {
-    const LISTENS: &str = "0A";
+fn inbound_remote_sockets(table: &str) -> BTreeSet<u64> {
+    const TCP_LISTEN: &str = "0A";
     let rows = table.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_, local, remote, state, _, _, _, _, _, inode, ..] = fields[..] else {
@@ -111,7 +112,7 @@ fn accepted_from_elsewhere(table: &str) -> BTreeSet<u64> {
             inode.parse::<u64>().ok()?,
         ))
     });
-    let (listeners, connections): (Vec<_>, Vec<_>) = rows.partition(|(_, _, state, _)| *state == LISTENS);
+    let (listeners, connections): (Vec<_>, Vec<_>) = rows.partition(|(_, _, state, _)| *state == TCP_LISTEN);
     let ports: BTreeSet<&str> = listeners.iter().map(|((_, port), ..)| *port).collect();
     let accepted = connections.into_iter();
     let accepted = accepted.filter(|((address, port), peer, ..)| ports.contains(port) && address != peer);
@@ -119,34 +120,38 @@ fn accepted_from_elsewhere(table: &str) -> BTreeSet<u64> {
 }
 
 /// The client's end of the connection.
-fn find(client: SocketAddr, server: SocketAddr) -> Option<Socket> {
+fn find_client_socket(client: SocketAddr, server: SocketAddr) -> Option<ProcSocket> {
     TCP_TABLES.into_iter().find_map(|path| {
         let table = fs::read_to_string(path).ok()?;
         let is_ipv6 = path.ends_with('6');
-        find_in(&table, &written(client, is_ipv6)?, &written(server, is_ipv6)?)
+        find_in_table(
+            &table,
+            &proc_net_address(client, is_ipv6)?,
+            &proc_net_address(server, is_ipv6)?,
+        )
     })
 }
 
-fn find_in(table: &str, local: &str, remote: &str) -> Option<Socket> {
+fn find_in_table(table: &str, local: &str, remote: &str) -> Option<ProcSocket> {
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_, from, to, _, _, _, _, user, _, inode, ..] = fields[..] else {
             return None;
         };
-        let is_meant = from == local && to == remote && inode != "0";
+        let is_match = from == local && to == remote && inode != "0";
         let socket = || {
-            Some(Socket {
-                user: user.parse().ok()?,
+            Some(ProcSocket {
+                uid: user.parse().ok()?,
                 inode: inode.parse().ok()?,
             })
         };
-        is_meant.then(socket)?
+        is_match.then(socket)?
     })
 }
 
 /// An address as the kernel's tables have it: words of 32 bits in the order of this machine. `None`: that table cannot
 /// contain it.
-fn written(address: SocketAddr, is_ipv6: bool) -> Option<String> {
+fn proc_net_address(address: SocketAddr, is_ipv6: bool) -> Option<String> {
     let octets = match (address.ip().to_canonical(), is_ipv6) {
         (IpAddr::V4(ip), false) => ip.octets().to_vec(),
         (IpAddr::V4(ip), true) => ip.to_ipv6_mapped().octets().to_vec(),
@@ -164,7 +169,7 @@ fn is_in_group(user: u32, users: &str, groups: &str) -> bool {
     let is_member = |name: &str| {
         groups.lines().any(|line| {
             let fields: Vec<&str> = line.split(':').collect();
-            let [GROUP, _, _, members] = fields[..] else {
+            let [ADMIN_GROUP, _, _, members] = fields[..] else {
                 return false;
             };
             members.split(',').any(|member| member == name)
@@ -179,17 +184,17 @@ fn is_in_group(user: u32, users: &str, groups: &str) -> bool {
     })
 }
 
-fn connects_for_guests(process: &Path) -> bool {
+fn is_guest_proxy(process: &Path) -> bool {
     // Everybody may read the first one, which another program can change; the second one is the program's file.
     let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
     let program = fs::read_link(process.join("exe")).unwrap_or_default();
     let program = program.file_name().unwrap_or_default().to_string_lossy();
-    FOR_GUESTS
+    GUEST_PROXY_PROGRAMS
         .iter()
         .any(|word| name.contains(word) || program.contains(word))
 }
 
-fn sockets_of(process: &Path) -> std::io::Result<BTreeSet<u64>> {
+fn socket_inodes(process: &Path) -> std::io::Result<BTreeSet<u64>> {
     let inode = |file: fs::DirEntry| {
         let target = fs::read_link(file.path()).ok()?;
         target
@@ -202,14 +207,12 @@ fn sockets_of(process: &Path) -> std::io::Result<BTreeSet<u64>> {
     Ok(fs::read_dir(process.join("fd"))?.flatten().filter_map(inode).collect())
 }
 
-fn may_have(process: &Path, socket: Socket) -> bool {
-    match sockets_of(process) {
+fn may_hold_socket(process: &Path, socket: ProcSocket) -> bool {
+    match socket_inodes(process) {
         Ok(sockets) => sockets.contains(&socket.inode),
         Err(error) if error.kind() == ErrorKind::NotFound => false,
         // It belongs to another user, as this server does not run as root.
-        Err(_) => {
-            connects_for_guests(process) && fs::metadata(process).is_ok_and(|process| process.uid() == socket.user)
-        }
+        Err(_) => is_guest_proxy(process) && fs::metadata(process).is_ok_and(|process| process.uid() == socket.uid),
     }
 }
 
@@ -229,11 +232,15 @@ mod tests {
             let (accepted, address) = listener.accept().unwrap();
             let server = accepted.local_addr().unwrap();
             let own = rustix::process::geteuid().as_raw();
-            assert_eq!(find(address, server).map(|socket| socket.user), Some(own), "{listen}");
-            assert!(look(address, server), "{listen}");
+            assert_eq!(
+                find_client_socket(address, server).map(|socket| socket.uid),
+                Some(own),
+                "{listen}"
+            );
+            assert!(is_trusted_tcp_peer(address, server), "{listen}");
             drop(client);
-            assert_eq!(find(address, server), None, "{listen}");
-            assert!(!look(address, server), "{listen}");
+            assert_eq!(find_client_socket(address, server), None, "{listen}");
+            assert!(!is_trusted_tcp_peer(address, server), "{listen}");
         }
     }
 
@@ -244,11 +251,11 @@ mod tests {
                 "  0: 0100007F:C383 0100007F:C37D 01 00000000:00000000 00:00000000 00000000  0  0 {inode} 1 0 20 4\n"
             )
         };
-        let find = |table: &str| find_in(table, "0100007F:C383", "0100007F:C37D");
-        assert_eq!(find(&line(7)), Some(Socket { user: 0, inode: 7 }));
+        let find = |table: &str| find_in_table(table, "0100007F:C383", "0100007F:C37D");
+        assert_eq!(find(&line(7)), Some(ProcSocket { uid: 0, inode: 7 }));
         assert_eq!(find(&line(0)), None);
         // The other end of the same connection.
-        assert_eq!(find_in(&line(7), "0100007F:C37D", "0100007F:C383"), None);
+        assert_eq!(find_in_table(&line(7), "0100007F:C37D", "0100007F:C383"), None);
     }
 
     #[test]

@@ -17,24 +17,24 @@ use prost_types::{DescriptorProto, FileDescriptorSet};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::serve::ports::LARGEST_ENVIRONMENT;
+use crate::serve::ports::MAX_ENVIRONMENT_BYTES;
 
 /// The longest name that is kept.
-const LONGEST: usize = 100;
+const MAX_NAME_LEN: usize = 100;
 /// In front of every gRPC message: whether it is compressed, and its length in four bytes.
-const HEAD: usize = 5;
+const GRPC_HEADER_BYTES: usize = 5;
 
 /// Where a request has the id or name of its object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Field {
-    Nowhere,
+pub enum TargetField {
+    Absent,
     First,
     Second,
     Third,
     /// In the first field of the message that is the first field.
-    Within,
+    Nested,
     /// One message deeper.
-    Deep,
+    DoublyNested,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -67,21 +67,21 @@ struct Deep {
     object: Option<Within>,
 }
 
-impl Field {
+impl TargetField {
     fn read(self, message: &[u8]) -> Option<String> {
         match self {
-            Self::Nowhere => None,
+            Self::Absent => None,
             Self::First => First::decode(message).ok().map(|request| request.text),
             Self::Second => Second::decode(message).ok().map(|request| request.text),
             Self::Third => Third::decode(message).ok().map(|request| request.text),
-            Self::Within => Within::decode(message).ok()?.object.map(|object| object.text),
-            Self::Deep => Deep::decode(message).ok()?.object?.object.map(|object| object.text),
+            Self::Nested => Within::decode(message).ok()?.object.map(|object| object.text),
+            Self::DoublyNested => Deep::decode(message).ok()?.object?.object.map(|object| object.text),
         }
     }
 }
 
 /// Where messages have the id or name of their object, by the full names of their types.
-pub fn fields(descriptors: &FileDescriptorSet) -> HashMap<String, Field> {
+pub fn target_fields(descriptors: &FileDescriptorSet) -> HashMap<String, TargetField> {
     let messages = descriptors.file.iter().flat_map(|file| {
         let messages = file.message_type.iter();
         messages.map(move |message| (format!(".{}.{}", file.package(), message.name()), message))
@@ -92,15 +92,19 @@ pub fn fields(descriptors: &FileDescriptorSet) -> HashMap<String, Field> {
             let first = message.field.iter().find(|field| field.number() == 1);
             first.and_then(|first| messages.get(first.type_name()).copied())
         };
-        let within = first_of(message);
-        let deep = within.and_then(first_of);
-        match (name_in(message), within.and_then(name_in), deep.and_then(name_in)) {
-            (Some(1), ..) => Field::First,
-            (Some(2), ..) => Field::Second,
-            (Some(3), ..) => Field::Third,
-            (None, Some(1), _) => Field::Within,
-            (None, None, Some(1)) => Field::Deep,
-            _ => Field::Nowhere,
+        let nested = first_of(message);
+        let deep = nested.and_then(first_of);
+        match (
+            name_field_number(message),
+            nested.and_then(name_field_number),
+            deep.and_then(name_field_number),
+        ) {
+            (Some(1), ..) => TargetField::First,
+            (Some(2), ..) => TargetField::Second,
+            (Some(3), ..) => TargetField::Third,
+            (None, Some(1), _) => TargetField::Nested,
+            (None, None, Some(1)) => TargetField::DoublyNested,
+            _ => TargetField::Absent,
         }
     };
     let fields = messages.iter().map(|(name, message)| (name.clone(), field(message)));
@@ -108,7 +112,7 @@ pub fn fields(descriptors: &FileDescriptorSet) -> HashMap<String, Field> {
 }
 
 /// The number of the field with the id or name.
-fn name_in(message: &DescriptorProto) -> Option<i32> {
+fn name_field_number(message: &DescriptorProto) -> Option<i32> {
     let mut fields = message.field.iter();
     let name = fields.find(|field| matches!(field.name(), "id" | "name") && field.r#type() == Type::String);
     name.map(|field| field.number())
@@ -116,13 +120,13 @@ fn name_in(message: &DescriptorProto) -> Option<i32> {
 
 /// What a call is about, as soon as its first message has arrived. An extension of the request.
 #[derive(Debug, Clone)]
-pub struct Target {
-    field: Field,
+pub struct AuditTarget {
+    field: TargetField,
     name: Arc<OnceLock<String>>,
 }
 
-impl Target {
-    pub fn in_field(field: Field) -> Self {
+impl AuditTarget {
+    pub fn new(field: TargetField) -> Self {
         let name = Arc::default();
         Self { field, name }
     }
@@ -133,12 +137,12 @@ impl Target {
 }
 
 /// Lets a request pass, and reads from its first message what it is about.
-pub fn passing(request: http::Request<Body>) -> http::Request<Body> {
-    match request.extensions().get::<Target>().cloned() {
-        Some(target) if target.field != Field::Nowhere => request.map(|body| {
-            Body::new(Passing {
+pub fn capture_target(request: http::Request<Body>) -> http::Request<Body> {
+    match request.extensions().get::<AuditTarget>().cloned() {
+        Some(target) if target.field != TargetField::Absent => request.map(|body| {
+            Body::new(TargetCaptureBody {
                 body,
-                begin: Vec::new(),
+                buffer: Vec::new(),
                 target: Some(target),
             })
         }),
@@ -146,38 +150,38 @@ pub fn passing(request: http::Request<Body>) -> http::Request<Body> {
     }
 }
 
-struct Passing {
+struct TargetCaptureBody {
     body: Body,
     /// The first message, as far as it has arrived.
-    begin: Vec<u8>,
+    buffer: Vec<u8>,
     /// `None`: the first message has passed.
-    target: Option<Target>,
+    target: Option<AuditTarget>,
 }
 
-impl Passing {
+impl TargetCaptureBody {
     fn read(&mut self, data: &[u8]) {
         let Some(target) = &self.target else {
             return;
         };
-        self.begin.extend_from_slice(data);
-        let Some((&[_, a, b, c, d], message)) = self.begin.split_first_chunk::<HEAD>() else {
+        self.buffer.extend_from_slice(data);
+        let Some((&[_, a, b, c, d], message)) = self.buffer.split_first_chunk::<GRPC_HEADER_BYTES>() else {
             return;
         };
         let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
         let message = message.get(..length);
         if let Some(name) = message.and_then(|message| target.field.read(message)) {
             // It is not set yet: only the first message is read.
-            let _ = target.name.set(one_line(&name, LONGEST));
+            let _ = target.name.set(one_line(&name, MAX_NAME_LEN));
         }
         // The service refuses larger messages.
-        if message.is_some() || length > LARGEST_ENVIRONMENT {
+        if message.is_some() || length > MAX_ENVIRONMENT_BYTES {
             self.target = None;
-            self.begin = Vec::new();
+            self.buffer = Vec::new();
         }
     }
 }
 
-impl http_body::Body for Passing {
+impl http_body::Body for TargetCaptureBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -208,7 +212,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::serve::audit::is_noted;
+    use crate::serve::audit::is_audited;
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
@@ -234,9 +238,9 @@ mod tests {
     #[test]
     fn every_change_names_its_object_or_is_about_the_whole_cluster() {
         let methods = ports::methods().unwrap();
-        let noted = methods.all().filter(|(path, method)| is_noted(method.needs, path));
+        let noted = methods.all().filter(|(path, method)| is_audited(method.access, path));
         let mut whole: Vec<&str> = noted
-            .filter(|(_, method)| method.object == Field::Nowhere)
+            .filter(|(_, method)| method.target_field == TargetField::Absent)
             .filter_map(|(path, _)| path.rsplit('/').next())
             .collect();
         whole.sort_unstable();
@@ -247,16 +251,16 @@ mod tests {
 
     /// The object that is read from a request of this method, which arrives in parts of this many bytes.
     fn read(path: &str, message: &[u8], part_bytes: usize) -> Option<String> {
-        let target = Target::in_field(ports::methods().unwrap().find(path).unwrap().object);
-        let mut passing = Passing {
+        let target = AuditTarget::new(ports::methods().unwrap().find(path).unwrap().target_field);
+        let mut passing = TargetCaptureBody {
             body: Body::empty(),
-            begin: Vec::new(),
+            buffer: Vec::new(),
             target: Some(target.clone()),
         };
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
         let sent = [&[0][..], &length[..], message].concat();
         sent.chunks(part_bytes).for_each(|part| passing.read(part));
-        assert!(passing.target.is_none() && passing.begin.is_empty(), "{path}");
+        assert!(passing.target.is_none() && passing.buffer.is_empty(), "{path}");
         target.get().map(ToOwned::to_owned)
     }
 

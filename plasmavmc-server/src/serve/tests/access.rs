@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use axum::middleware::from_fn_with_state;
-use chainfire::transport::{Accepts, ConnectOptions, connect};
+use chainfire::transport::{AcceptMode, ConnectOptions, connect};
 use plasmavmc_api::Member;
-use plasmavmc_api::shares::Stock;
-use plasmavmc_core::stored::{Amounts, Limits};
-use plasmavmc_identity::{Invitation, Secret, connects_to};
+use plasmavmc_api::permits::PermitPool;
+use plasmavmc_core::stored::{QuotaAmounts, UserScope};
+use plasmavmc_identity::{Invitation, Secret, pinned_client_config};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::user_service_client::UserServiceClient;
@@ -21,24 +21,24 @@ use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
 use super::*;
-use crate::serve::access::{Needs, needs};
-use crate::serve::audit::Audit;
-use crate::serve::calls::{Calls, around};
-use crate::serve::metrics::Metrics;
+use crate::serve::access::{RequiredAccess, required_access};
+use crate::serve::audit::AuditLog;
+use crate::serve::metrics::ServerMetrics;
+use crate::serve::middleware::{MiddlewareState, handle_call};
 
 impl Port {
     fn member(&self) -> Arc<Member> {
-        member_of(&self.enrolment.membership()).unwrap()
+        current_member(&self.enrolment.membership()).unwrap()
     }
 
     /// Serves these routes as the client port does, with and without encryption.
     async fn serve(&self, app: axum::Router) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (_, tls) = watch::channel(Some(Arc::clone(&self.member().tls.clients)));
+        let (_, tls) = watch::channel(Some(Arc::clone(&self.member().tls.client_port)));
         tokio::spawn(serve_connections(
             listener,
-            Accepts::Both(tls),
+            AcceptMode::Both(tls),
             app,
             1000,
             self.stop.clone(),
@@ -86,16 +86,16 @@ async fn ask(address: SocketAddr, path: &str, login: &str) -> String {
 async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says() {
     let port = Port::of_a_new_cluster().await;
     let methods = Arc::new(ports::methods().unwrap());
-    let calls = Calls {
-        metrics: Metrics::default(),
+    let calls = MiddlewareState {
+        metrics: ServerMetrics::default(),
         methods: Arc::clone(&methods),
-        arriving: Stock::of(1 << 20),
-        audit: Audit::start(port.enrolment.membership()),
+        request_memory: PermitPool::new(1 << 20),
+        audit: AuditLog::start(port.enrolment.membership()),
         membership: port.enrolment.membership(),
     };
     let app = axum::Router::new()
         .fallback(|| async { "reached" })
-        .layer(from_fn_with_state(calls, around));
+        .layer(from_fn_with_state(calls, handle_call));
     let address = port.serve(app).await;
     let member = port.member();
     let secret = Secret::generate();
@@ -117,15 +117,15 @@ async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says
     for (path, method) in methods.all() {
         let (service, name) = path[1..].split_once('/').unwrap();
         assert_eq!(
-            needs(service, name),
-            Some(method.needs),
+            required_access(service, name),
+            Some(method.access),
             "{path} is missing in the table"
         );
         for role in Role::ALL {
             let answer = ask(address, path, &format!("{role}.{}", secret.reveal())).await;
-            let may = match method.needs {
-                Needs::Nothing => true,
-                Needs::Role(needed) => role >= needed,
+            let may = match method.access {
+                RequiredAccess::Public => true,
+                RequiredAccess::Role(needed) => role >= needed,
             };
             assert_eq!(answer.contains("reached"), may, "{role} {path}: {answer}");
             assert!(
@@ -137,7 +137,7 @@ async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says
         let strange = ask(address, path, "admin.wrong").await;
         assert_eq!(
             strange.contains("reached"),
-            method.needs == Needs::Nothing,
+            method.access == RequiredAccess::Public,
             "{path}: {strange}"
         );
     }
@@ -184,11 +184,11 @@ async fn a_limited_user_gets_the_same_answer_for_vms_of_others_as_for_none() {
     let (backend, methods) = (port.member().backend.clone(), ports::methods().unwrap());
     let add = async |write: Transaction| backend.change(|_| Ok(Some(write.clone()))).await.unwrap();
     let secret = Secret::generate();
-    let limits = Limits {
+    let limits = UserScope {
         networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
-        most: Amounts::default(),
+        quota: QuotaAmounts::default(),
     };
     let users = [Role::Viewer, Role::Operator].map(|role| [(role, None), (role, Some(limits.clone()))]);
     let mut number = 0;
@@ -211,11 +211,11 @@ async fn a_limited_user_gets_the_same_answer_for_vms_of_others_as_for_none() {
         assert_eq!(metrics.starts_with("HTTP/1.1 200 "), !is_limited, "{name}: {metrics}");
         for (path, field) in methods_with_vm() {
             let method = methods.find(&path).unwrap();
-            let may = matches!(method.needs, Needs::Role(needed) if role >= needed);
+            let may = matches!(method.access, RequiredAccess::Role(needed) if role >= needed);
             let absent = port.outcome(&path, field, "nobody", &login).await;
             for owner in [None, Some("alice"), Some("bob")] {
                 let is_found = may && (!is_limited || owner == Some("bob"));
-                if is_found && method.gives_stream {
+                if is_found && method.server_streaming {
                     // The answer would not end.
                     continue;
                 }
@@ -263,7 +263,7 @@ async fn with_all_services(port: &Port) -> String {
     let client_port = ClientPort {
         cluster: ClusterService::new(Arc::clone(&port.enrolment)),
         membership: port.enrolment.membership(),
-        names: Names::default(),
+        allowed_hosts: AllowedHosts::default(),
         store_metrics: Arc::default(),
         stop: port.stop.clone(),
     };
@@ -286,14 +286,14 @@ async fn hosts_root_and_users_are_recognized_and_a_deleted_user_is_refused_at_on
         who(&root, None).await.unwrap(),
         ("root on h1".to_owned(), api::Role::Admin)
     );
-    let host = channel(Some(Arc::clone(&port.member().tls.connects)));
+    let host = channel(Some(Arc::clone(&port.member().tls.client_config)));
     assert_eq!(
         who(&host, None).await.unwrap(),
         ("host h1".to_owned(), api::Role::Admin)
     );
     let removed = HostId::from_uuid(uuid::Uuid::from_u128(9));
-    let removed = port.member().keys.shown().host_tls(removed, &[]).unwrap();
-    let refused = who(&channel(Some(removed.connects)), None).await.unwrap_err();
+    let removed = port.member().keys.active().host_tls(removed, &[]).unwrap();
+    let refused = who(&channel(Some(removed.client_config)), None).await.unwrap_err();
     assert!(refused.message().contains("was removed"), "{refused}");
 
     let request = CreateUserRequest {
@@ -309,7 +309,7 @@ async fn hosts_root_and_users_are_recognized_and_a_deleted_user_is_refused_at_on
         Code::AlreadyExists
     );
     let alice: Invitation = created.invitation.parse().unwrap();
-    let outside = channel(Some(connects_to(alice.authority).unwrap()));
+    let outside = channel(Some(pinned_client_config(alice.authority).unwrap()));
     assert_eq!(who(&outside, None).await.unwrap_err().code(), Code::Unauthenticated);
     // A login counts for more than the machine that it is used on.
     for channel in [&outside, &root] {

@@ -21,14 +21,14 @@ use super::{ImportError, SourceFormat};
 const MAX_DISK_BYTES: u64 = 256 << 40;
 const SECTOR_BYTES: u64 = 512;
 /// Where the file system of a disc says what it is.
-const ISO_DESCRIPTOR: u64 = 16 * 2048 + 1;
+const ISO_MAGIC_OFFSET: u64 = 16 * 2048 + 1;
 /// ISO 9660, and UDF alone.
-const ISO_WORDS: [&[u8]; 2] = [b"CD001", b"BEA01"];
-const NEEDS_OTHERS: &str = "An image must be self-contained: run `qemu-img convert -O qcow2 OLD NEW` where the other \
+const ISO_MAGICS: [&[u8]; 2] = [b"CD001", b"BEA01"];
+const SELF_CONTAINED_HINT: &str = "An image must be self-contained: run `qemu-img convert -O qcow2 OLD NEW` where the other \
      files are available";
 
 /// What files begin with: the place of a word, the word, and what such a file is.
-const KINDS: [(usize, &[u8], &str); 17] = [
+const FILE_SIGNATURES: [(usize, &[u8], &str); 17] = [
     (0, b"QFI\xfb", "qcow2"),
     (0, b"KDMV", "vmdk"),
     (0, b"vhdxfile", "vhdx"),
@@ -61,7 +61,7 @@ const KINDS: [(usize, &[u8], &str); 17] = [
 ];
 
 /// A file that anybody may have made.
-pub(super) struct Untrusted {
+pub(super) struct UntrustedFile {
     pub file: Arc<File>,
     path: PathBuf,
     pub bytes: u64,
@@ -70,14 +70,14 @@ pub(super) struct Untrusted {
 }
 
 /// A piece of an untrusted file.
-struct Part(Vec<u8>);
+struct HeaderBytes(Vec<u8>);
 
 pub(super) fn refused(problem: impl Into<String>) -> ImportError {
     let problem = problem.into();
     ImportError::Refused { problem }
 }
 
-impl Untrusted {
+impl UntrustedFile {
     pub fn open(path: &Path) -> Result<Self, ImportError> {
         // A pipe would block.
         let flags = OFlags::NONBLOCK.bits().cast_signed();
@@ -102,20 +102,20 @@ impl Untrusted {
     }
 
     /// The bytes at this place, fewer if the file ends there.
-    fn read(&self, offset: u64, length: usize) -> Result<Part, ImportError> {
+    fn read(&self, offset: u64, length: usize) -> Result<HeaderBytes, ImportError> {
         let left = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; length.min(left)];
         let read = self.file.read_exact_at(&mut bytes, offset);
         read.map_err(|source| ImportError::io("read", &self.path, source))?;
-        Ok(Part(bytes))
+        Ok(HeaderBytes(bytes))
     }
 
     /// Refuses the file unless it is a complete image of this format.
     pub fn check(&self, format: SourceFormat) -> Result<(), ImportError> {
         let head = self.read(0, SECTOR_BYTES as usize)?;
-        let kind = KINDS
+        let kind = FILE_SIGNATURES
             .iter()
-            .find(|(at, word, _)| head.0.get(*at..).is_some_and(|rest| rest.starts_with(word)));
+            .find(|(at, magic, _)| head.0.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
         match (kind.map(|(_, _, name)| *name), format) {
             (None, SourceFormat::Raw) => self.check_raw(),
             (None, SourceFormat::Iso) => self.check_iso(),
@@ -139,8 +139,8 @@ impl Untrusted {
     }
 
     fn check_iso(&self) -> Result<(), ImportError> {
-        let descriptor = self.read(ISO_DESCRIPTOR, ISO_WORDS[0].len())?;
-        if !ISO_WORDS.contains(&descriptor.0.as_slice()) {
+        let descriptor = self.read(ISO_MAGIC_OFFSET, ISO_MAGICS[0].len())?;
+        if !ISO_MAGICS.contains(&descriptor.0.as_slice()) {
             return Err(refused(
                 "was specified as iso, but has no CD (ISO 9660) or DVD (UDF) file system",
             ));
@@ -150,12 +150,12 @@ impl Untrusted {
 
     /// The size of the disk in a qcow2 image that `qemu-img` has just written. If it was tricked into naming another
     /// file in there, the image is refused.
-    pub fn size_of_result(&self) -> Result<u64, ImportError> {
+    pub fn check_converted(&self) -> Result<u64, ImportError> {
         qcow2::check(self)
     }
 }
 
-impl Part {
+impl HeaderBytes {
     fn array<const N: usize>(&self, at: usize) -> Result<[u8; N], ImportError> {
         let found = self.0.get(at..).and_then(|rest| rest.first_chunk::<N>());
         found
@@ -186,16 +186,16 @@ fn check_size(bytes: u64) -> Result<(), ImportError> {
         0 => Err(refused("has a virtual size of zero")),
         1..=MAX_DISK_BYTES => Ok(()),
         _ => {
-            let (said, most) = (bytes >> 40, MAX_DISK_BYTES >> 40);
+            let (declared, max) = (bytes >> 40, MAX_DISK_BYTES >> 40);
             Err(refused(format!(
-                "has a virtual size of {said} TiB, but the maximum is {most} TiB"
+                "has a virtual size of {declared} TiB, but the maximum is {max} TiB"
             )))
         }
     }
 }
 
 /// Checks that a table lies in the file, which also limits the memory that it takes.
-fn check_table(file: &Untrusted, name: &str, start: u64, bytes: u64) -> Result<(), ImportError> {
+fn check_table(file: &UntrustedFile, name: &str, start: u64, bytes: u64) -> Result<(), ImportError> {
     let is_inside = start.checked_add(bytes).is_some_and(|end| end <= file.bytes);
     if is_inside {
         Ok(())

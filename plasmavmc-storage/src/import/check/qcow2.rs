@@ -2,7 +2,7 @@
 
 use plasmavmc_kvm::images::header::{HEADER_BYTES, Qcow2Header};
 
-use super::{NEEDS_OTHERS, Untrusted, check_size, check_table, refused};
+use super::{SELF_CONTAINED_HINT, UntrustedFile, check_size, check_table, refused};
 use crate::import::ImportError;
 
 /// Dirty, corrupt, external data, compression type, and subclusters.
@@ -12,7 +12,7 @@ const SUBCLUSTERS: u64 = 1 << 4;
 const CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
 
 /// Returns the size of the disk.
-pub(super) fn check(file: &Untrusted) -> Result<u64, ImportError> {
+pub(super) fn check(file: &UntrustedFile) -> Result<u64, ImportError> {
     let head = file.read(0, HEADER_BYTES)?;
     let header = match Qcow2Header::read(&head.0) {
         Some(Ok(header)) => header,
@@ -21,11 +21,11 @@ pub(super) fn check(file: &Untrusted) -> Result<u64, ImportError> {
     };
     if let Some(backing) = &header.backing {
         return Err(refused(format!(
-            "depends on the backing file {backing:?}. {NEEDS_OTHERS}"
+            "depends on the backing file {backing:?}. {SELF_CONTAINED_HINT}"
         )));
     }
     if header.has_external_data {
-        return Err(refused(format!("uses an external data file. {NEEDS_OTHERS}")));
+        return Err(refused(format!("uses an external data file. {SELF_CONTAINED_HINT}")));
     }
     if header.is_encrypted {
         return Err(refused("is encrypted: decrypt it first"));

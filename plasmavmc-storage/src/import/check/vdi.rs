@@ -1,6 +1,6 @@
 //! VirtualBox's format.
 
-use super::{NEEDS_OTHERS, Untrusted, check_size, check_table, refused};
+use super::{SELF_CONTAINED_HINT, UntrustedFile, check_size, check_table, refused};
 use crate::import::ImportError;
 
 const VERSION: u32 = 0x0001_0001;
@@ -8,7 +8,7 @@ const DYNAMIC: u32 = 1;
 const FIXED: u32 = 2;
 const BLOCK_BYTES: u64 = 1 << 20;
 
-pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
+pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
     let head = file.read(0, 512)?;
     let version = head.le32(68)?;
     if version != VERSION {
@@ -21,7 +21,7 @@ pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
     // The ids of the disks that it was made of.
     if !is_complete || head.array::<32>(424)? != [0; 32] {
         return Err(refused(format!(
-            "is a snapshot that depends on a parent disk. {NEEDS_OTHERS}"
+            "is a snapshot that depends on a parent disk. {SELF_CONTAINED_HINT}"
         )));
     }
     let size_bytes = head.le64(368)?;

@@ -5,7 +5,7 @@
 //! ```
 //! Of the two headers, the one with the higher sequence number is valid.
 
-use super::{NEEDS_OTHERS, Part, Untrusted, check_size, refused};
+use super::{HeaderBytes, SELF_CONTAINED_HINT, UntrustedFile, check_size, refused};
 use crate::import::ImportError;
 
 const BLOCK: u64 = 64 << 10;
@@ -14,8 +14,8 @@ const PARAMETERS: [u8; 16] = *b"\x37\x67\xa1\xca\x36\xfa\x43\x4d\xb3\xb6\x33\xf0
 const DISK_SIZE: [u8; 16] = *b"\x24\x42\xa5\x2f\x1b\xcd\x76\x48\xb2\x11\x5d\xbe\xd8\x3b\xf4\xb8";
 const HAS_PARENT: u32 = 1 << 1;
 
-pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
-    let mut newest: Option<(u64, Part)> = None;
+pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
+    let mut newest: Option<(u64, HeaderBytes)> = None;
     for block in [1, 2] {
         let header = file.read(block * BLOCK, 80)?;
         let sequence = header.le64(8)?;
@@ -33,23 +33,23 @@ pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
         ));
     }
     let regions = file.read(3 * BLOCK, BLOCK as usize)?;
-    let start = regions.le64(entry(&regions, 16, METADATA)? + 16)?;
+    let start = regions.le64(entry_offset(&regions, 16, METADATA)? + 16)?;
     let metadata = file.read(start, BLOCK as usize)?;
     let item = |id| {
-        let offset = metadata.le32(entry(&metadata, 32, id)? + 16)?;
+        let offset = metadata.le32(entry_offset(&metadata, 32, id)? + 16)?;
         file.read(start.saturating_add(offset.into()), 8)
     };
     if item(PARAMETERS)?.le32(4)? & HAS_PARENT != 0 {
-        let problem = format!("is a differencing disk that depends on a parent disk. {NEEDS_OTHERS}");
+        let problem = format!("is a differencing disk that depends on a parent disk. {SELF_CONTAINED_HINT}");
         return Err(refused(problem));
     }
     check_size(item(DISK_SIZE)?.le64(0)?)
 }
 
 /// The place of an entry. Both tables have entries of 32 bytes that begin with an id.
-fn entry(table: &Part, first: usize, id: [u8; 16]) -> Result<usize, ImportError> {
+fn entry_offset(table: &HeaderBytes, first: usize, id: [u8; 16]) -> Result<usize, ImportError> {
     let entries = table.0.get(first..).unwrap_or_default().chunks_exact(32);
     let found = entries.enumerate().find(|(_, entry)| entry.starts_with(&id));
-    let place = found.map(|(index, _)| first + index * 32);
-    place.ok_or_else(|| refused("is damaged or truncated: its region or metadata table is incomplete"))
+    let offset = found.map(|(index, _)| first + index * 32);
+    offset.ok_or_else(|| refused("is damaged or truncated: its region or metadata table is incomplete"))
 }

@@ -5,34 +5,34 @@
 
 use std::ops::Range;
 
-use super::{NEEDS_OTHERS, SECTOR_BYTES, Untrusted, check_size, refused};
+use super::{SECTOR_BYTES, SELF_CONTAINED_HINT, UntrustedFile, check_size, refused};
 use crate::import::ImportError;
 
-const DESCRIPTION: Range<usize> = 512..512 + 20 * 512;
+const DESCRIPTOR: Range<usize> = 512..512 + 20 * 512;
 /// The real header is at the end of the file.
-const AT_END: u64 = u64::MAX;
+const GD_AT_END: u64 = u64::MAX;
 const NO_PARENT: &str = "ffffffff";
 
-pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
-    let head = file.read(0, DESCRIPTION.end)?;
+pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
+    let head = file.read(0, DESCRIPTOR.end)?;
     let sectors = head.le64(12)?;
     if sectors == 0 {
         // QEMU would open the files that the description names.
-        return Err(refused(format!("keeps its data in other files. {NEEDS_OTHERS}")));
+        return Err(refused(format!("keeps its data in other files. {SELF_CONTAINED_HINT}")));
     }
-    if head.le64(56)? == AT_END {
+    if head.le64(56)? == GD_AT_END {
         let end = file.read(file.bytes.saturating_sub(2 * SECTOR_BYTES), SECTOR_BYTES as usize)?;
         if end.le64(12)? != sectors {
             return Err(refused("is damaged or truncated: its footer does not match its header"));
         }
     }
     check_size(sectors.saturating_mul(SECTOR_BYTES))?;
-    let description = head.0.get(DESCRIPTION).unwrap_or_default();
+    let description = head.0.get(DESCRIPTOR).unwrap_or_default();
     let text = description.split(|byte| *byte == 0).next().unwrap_or_default();
-    check_description(&String::from_utf8_lossy(text))
+    check_descriptor(&String::from_utf8_lossy(text))
 }
 
-fn check_description(text: &str) -> Result<(), ImportError> {
+fn check_descriptor(text: &str) -> Result<(), ImportError> {
     let value = |name: &str| {
         let values = text.lines().filter_map(|line| line.split_once('='));
         let mut found = values.filter(|(key, _)| key.trim() == name);
@@ -41,16 +41,20 @@ fn check_description(text: &str) -> Result<(), ImportError> {
     let parent = value("parentCID").unwrap_or(NO_PARENT);
     if !parent.eq_ignore_ascii_case(NO_PARENT) || text.contains("parentFileNameHint") {
         return Err(refused(format!(
-            "is a snapshot that depends on a parent disk. {NEEDS_OTHERS}"
+            "is a snapshot that depends on a parent disk. {SELF_CONTAINED_HINT}"
         )));
     }
     match value("createType") {
         Some("monolithicSparse" | "streamOptimized") => {}
         Some(other) => {
-            return Err(refused(format!("is a multi-file disk ({other:?}). {NEEDS_OTHERS}")));
+            return Err(refused(format!(
+                "is a multi-file disk ({other:?}). {SELF_CONTAINED_HINT}"
+            )));
         }
         None => {
-            return Err(refused(format!("is one part of a multi-file disk. {NEEDS_OTHERS}")));
+            return Err(refused(format!(
+                "is one part of a multi-file disk. {SELF_CONTAINED_HINT}"
+            )));
         }
     }
     let is_extent = |line: &&str| {
@@ -62,10 +66,10 @@ fn check_description(text: &str) -> Result<(), ImportError> {
     match extents.as_slice() {
         [extent] if extent.contains(" SPARSE ") => Ok(()),
         [extent] => Err(refused(format!(
-            "keeps its data in another file: {extent:?}. {NEEDS_OTHERS}"
+            "keeps its data in another file: {extent:?}. {SELF_CONTAINED_HINT}"
         ))),
         _ => Err(refused(format!(
-            "has its data in {} files. {NEEDS_OTHERS}",
+            "has its data in {} files. {SELF_CONTAINED_HINT}",
             extents.len()
         ))),
     }

@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{QemuImg, backing_name};
-use plasmavmc_storage::import::{Pool, SourceFormat, flatten};
+use plasmavmc_storage::import::{SourceFormat, TargetPool, flatten};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, ShortName};
 
 use super::{Place, qemu_img};
@@ -31,8 +31,8 @@ async fn the_image_of_a_clone_has_all_that_its_guest_saw_and_needs_no_other_imag
         ..Disk::new(ShortName::new("root").unwrap(), location(&disk), 64)
     };
     let program = QemuImg::find(None).await.unwrap();
-    let content = program.content("root", &wanted, &Placed::default()).await.unwrap();
-    let pool = Pool {
+    let content = program.content("root", &wanted, &VmResources::default()).await.unwrap();
+    let pool = TargetPool {
         directory: &place.pool(),
         keep_free_bytes: 0,
     };

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use plasmavmc_storage::import::{ImportError, Imported, Pool, SourceFormat, import};
+use plasmavmc_storage::import::{ImportError, ImportedImage, SourceFormat, TargetPool, import};
 use plasmavmc_types::Progress;
 
 /// A pool, and a directory for files from outside.
@@ -36,7 +36,7 @@ impl Place {
         self.path("pool")
     }
 
-    async fn import(&self, file: &Path, format: SourceFormat) -> Result<Imported, ImportError> {
+    async fn import(&self, file: &Path, format: SourceFormat) -> Result<ImportedImage, ImportError> {
         self.import_while(file, format, |_| ControlFlow::Continue(())).await
     }
 
@@ -45,8 +45,8 @@ impl Place {
         file: &Path,
         format: SourceFormat,
         progress: impl Fn(Progress) -> ControlFlow<()> + Send,
-    ) -> Result<Imported, ImportError> {
-        let pool = Pool {
+    ) -> Result<ImportedImage, ImportError> {
+        let pool = TargetPool {
             directory: &self.pool(),
             keep_free_bytes: self.keep_free_bytes,
         };
@@ -145,7 +145,7 @@ async fn a_full_pool_takes_no_image_and_loses_no_space() {
     let mut place = Place::new();
     place.keep_free_bytes = u64::MAX;
     let refused = place.import(&place.disk(), SourceFormat::Raw).await.unwrap_err();
-    assert!(matches!(refused, ImportError::NoRoom { .. }), "{refused}");
+    assert!(matches!(refused, ImportError::NoSpace { .. }), "{refused}");
     assert!(place.images().is_empty());
 }
 
@@ -156,7 +156,7 @@ async fn a_stopped_import_leaves_nothing() {
     let stopped = place
         .import_while(&disk, SourceFormat::Raw, |_| ControlFlow::Break(()))
         .await;
-    assert!(matches!(stopped, Err(ImportError::Stopped)), "{stopped:?}");
+    assert!(matches!(stopped, Err(ImportError::Cancelled)), "{stopped:?}");
     let dropped = tokio::time::timeout(Duration::from_millis(1), place.import(&disk, SourceFormat::Raw)).await;
     assert!(dropped.is_err());
     // What a thread had begun ends a moment later, and only the directory shows it.

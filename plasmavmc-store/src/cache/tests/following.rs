@@ -1,18 +1,18 @@
-use chainfire::kv::Limits;
+use chainfire::kv::KvLimits;
 use plasmavmc_core::stored::Changed;
 use plasmavmc_types::VmRef;
 use tokio::time::Instant;
 
 use super::*;
 use crate::ClusterConfig;
-use crate::cache::{CacheError, ChangesError};
+use crate::cache::{CacheError, ChangeStreamError};
 use crate::samples::*;
 
 #[tokio::test(start_paused = true)]
 async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
-    let limits = Limits {
+    let limits = KvLimits {
         page_keys: 2,
-        ..Limits::default()
+        ..KvLimits::default()
     };
     let store = MemoryKv::new(limits);
     for entry in one_of_each() {
@@ -38,8 +38,8 @@ async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
         assert_eq!(stored.record.as_ref().map(|s| &s.value), Some(&host_record()));
         assert_eq!(stored.session.as_ref().map(|s| s.revision), Some(3));
         assert_eq!(stored.heartbeat.as_ref().map(|s| &s.value), Some(&heartbeat(0x0102)));
-        assert_eq!(view.find(&"web-1".parse::<VmRef>().unwrap()), Some(vm));
-        assert_eq!(view.find(&"101".parse::<VmRef>().unwrap()), Some(vm));
+        assert_eq!(view.find_vm(&"web-1".parse::<VmRef>().unwrap()), Some(vm));
+        assert_eq!(view.find_vm(&"101".parse::<VmRef>().unwrap()), Some(vm));
         assert_eq!((view.operations.len(), view.decisions.len()), (2, 1));
         let carried_out = view.requests.values().next().map(|stored| stored.value.clone());
         assert_eq!(carried_out, Some(request()));
@@ -47,8 +47,8 @@ async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
         assert_eq!(kept, Some(token()));
     });
     assert_eq!(site.cache.config().map(|c| c.value), Some(config()));
-    assert_eq!(site.cache.figures().keys, Key::KINDS);
-    assert_eq!(site.cache.problems(), 0);
+    assert_eq!(site.cache.stats().keys, Key::KINDS);
+    assert_eq!(site.cache.unreadable_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,14 +68,14 @@ async fn what_is_deleted_leaves_no_trace() {
     });
     site.cache.read(|view| assert_eq!(*view, empty));
     assert_eq!(site.cache.config(), None::<plasmavmc_core::view::Stored<ClusterConfig>>);
-    assert_eq!((site.cache.figures().keys, site.cache.figures().requests), (0, 0));
-    assert!(site.cache.heard(Instant::now()).ago_ms.is_empty());
+    assert_eq!((site.cache.stats().keys, site.cache.stats().requests), (0, 0));
+    assert!(site.cache.heartbeat_ages(Instant::now()).age_ms.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_transaction_comes_whole_and_after_the_look() {
     let site = Site::started().await;
-    let (vms, mut changes) = site.cache.follow(|view| view.vms.len());
+    let (vms, mut changes) = site.cache.read_and_subscribe(|view| view.vms.len());
     assert_eq!(vms, 0);
     let create = Transaction::new().create_vm(record(1));
     let created = commit(&*site.store(), create).await.unwrap().revision;
@@ -89,7 +89,7 @@ async fn a_transaction_comes_whole_and_after_the_look() {
     assert_eq!(keys, expected);
     // When a reader receives a change, the view already shows it.
     assert!(site.cache.read(|view| view.vms[&vm_id(1)].record.is_some()));
-    assert!(matches!(batch[2].told(), Some(Changed::VmRecord(_, None, Some(_)))));
+    assert!(matches!(batch[2].typed(), Some(Changed::VmRecord(_, None, Some(_)))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,14 +97,17 @@ async fn a_revision_is_reached_even_when_only_others_write() {
     let site = Site::started().await;
     let mut changes = site.cache.changes();
     let revision = site.store().put("tool/x".into(), "1".into()).await.unwrap();
-    site.cache.reached(revision, SOON).await.unwrap();
+    site.cache.wait_for_revision(revision, SOON).await.unwrap();
     let revision = site.store().put("/no/key/of/ours".into(), "1".into()).await.unwrap();
-    site.cache.reached(revision, SOON).await.unwrap();
+    site.cache.wait_for_revision(revision, SOON).await.unwrap();
     assert_eq!(come(&mut changes).await, []);
-    assert_eq!(site.cache.figures().keys, 0);
+    assert_eq!(site.cache.stats().keys, 0);
 
-    let late = site.cache.reached(revision + 1, Duration::from_millis(100)).await;
-    let expected = CacheError::Late {
+    let late = site
+        .cache
+        .wait_for_revision(revision + 1, Duration::from_millis(100))
+        .await;
+    let expected = CacheError::RevisionTimeout {
         wanted: revision + 1,
         at: revision,
         waited_ms: 100,
@@ -117,26 +120,26 @@ async fn when_it_stops_everybody_who_waits_hears_of_it() {
     let site = Site::started().await;
     let mut changes = site.cache.changes();
     site.stop.cancel();
-    assert_eq!(site.cache.reached(99, SOON).await, Err(CacheError::Stopped));
-    assert_eq!(changes.next().await, Err(ChangesError::Stopped));
-    assert_eq!(site.cache.changes().next().await, Err(ChangesError::Stopped));
+    assert_eq!(site.cache.wait_for_revision(99, SOON).await, Err(CacheError::Stopped));
+    assert_eq!(changes.next().await, Err(ChangeStreamError::Stopped));
+    assert_eq!(site.cache.changes().next().await, Err(ChangeStreamError::Stopped));
     assert!(site.cache.revision().changed().await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn hosts_are_heard_when_their_heartbeats_arrive_here() {
     let (site, host) = (Site::started().await, host_id(1));
-    assert_eq!(site.cache.heard(Instant::now()).ago_ms.get(&host), None);
+    assert_eq!(site.cache.heartbeat_ages(Instant::now()).age_ms.get(&host), None);
     site.put(Entry::Heartbeat(host, heartbeat(1))).await;
     site.caught_up().await;
     let arrived = Instant::now();
     site.put(Entry::Session(host, session(1))).await;
-    let heard = site.cache.heard(arrived + Duration::from_millis(1500));
-    assert_eq!(heard.ago_ms[&host], 1500);
+    let heard = site.cache.heartbeat_ages(arrived + Duration::from_millis(1500));
+    assert_eq!(heard.age_ms[&host], 1500);
     tokio::time::advance(Duration::from_secs(3)).await;
     site.put(Entry::Heartbeat(host, heartbeat(2))).await;
     site.caught_up().await;
-    assert_eq!(site.cache.heard(Instant::now()).ago_ms[&host], 0);
+    assert_eq!(site.cache.heartbeat_ages(Instant::now()).age_ms[&host], 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,12 +148,15 @@ async fn before_the_first_listing_nothing_is_claimed() {
     site.link.cut();
     let within = Duration::from_millis(500);
     let waited_ms = 500;
-    assert_eq!(site.cache.listed(within).await, Err(CacheError::Empty { waited_ms }));
-    let figures = site.cache.figures();
-    assert!(!figures.is_following);
+    assert_eq!(
+        site.cache.wait_until_loaded(within).await,
+        Err(CacheError::LoadTimeout { waited_ms })
+    );
+    let figures = site.cache.stats();
+    assert!(!figures.is_watching);
     assert!(figures.behind_ms >= 500, "{figures:?}");
     site.link.heal();
-    site.cache.listed(SOON).await.unwrap();
+    site.cache.wait_until_loaded(SOON).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,8 +168,8 @@ async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
         revision
     };
     let is_heard = |site: &Site, now| {
-        let heard = site.cache.heard(now);
-        heard.ago_ms[&host] < heard.contact.listening_for_ms
+        let heard = site.cache.heartbeat_ages(now);
+        heard.age_ms[&host] < heard.contact.listening_for_ms
     };
     let passes = || tokio::time::sleep(Duration::from_secs(1));
     put(&store, &Entry::Heartbeat(host, heartbeat(1))).await;
@@ -174,12 +180,12 @@ async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
     // Committed before the cache started, and applied only now.
     let replayed = heartbeat_at(&site, 2).await;
     passes().await;
-    assert_eq!(site.cache.listens_since(), None);
+    assert_eq!(site.cache.listening_revision(), None);
     assert!(!is_heard(&site, Instant::now()));
 
     *site.link.has_no_leader.lock() = false;
     passes().await;
-    assert_eq!(site.cache.listens_since(), Some(replayed));
+    assert_eq!(site.cache.listening_revision(), Some(replayed));
     assert!(!is_heard(&site, Instant::now()));
     let live = heartbeat_at(&site, 3).await;
     passes().await;
@@ -190,5 +196,5 @@ async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
         site.put(Entry::Heartbeat(host, heartbeat(4))).await;
     })
     .await;
-    assert_eq!(site.cache.listens_since(), Some(replayed));
+    assert_eq!(site.cache.listening_revision(), Some(replayed));
 }

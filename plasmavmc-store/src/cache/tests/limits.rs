@@ -1,9 +1,9 @@
 use plasmavmc_types::{Incarnation, Placement};
 
 use super::*;
-use crate::cache::ChangesError;
+use crate::cache::ChangeStreamError;
 use crate::samples::*;
-use crate::{KeepsNewer, cache};
+use crate::{ForwardCompatKv, cache};
 
 fn placement() -> Entry {
     let placement = Placement {
@@ -19,9 +19,9 @@ async fn what_cannot_be_read_is_left_out_and_counted_until_it_can() {
     let mut changes = site.cache.changes();
     let key = Key::Placement(vm_id(1));
     site.put(placement()).await;
-    let revision = site.store().put(row(&key), "\u{ff}nonsense".into()).await.unwrap();
+    let revision = site.store().put(kv_key(&key), "\u{ff}nonsense".into()).await.unwrap();
     site.caught_up().await;
-    assert_eq!(site.cache.problems(), 1);
+    assert_eq!(site.cache.unreadable_count(), 1);
     let unreadable = site.cache.unreadable().remove(0);
     assert_eq!((&unreadable.key, unreadable.revision), (&key, revision));
     assert!(unreadable.problem.contains("expected value"), "{}", unreadable.problem);
@@ -29,36 +29,44 @@ async fn what_cannot_be_read_is_left_out_and_counted_until_it_can() {
 
     // A listing finds nothing new about it.
     site.behind_its_back(async |_| {}).await;
-    assert_eq!(site.cache.problems(), 1);
+    assert_eq!(site.cache.unreadable_count(), 1);
     site.put(placement()).await;
     site.caught_up().await;
-    assert_eq!(site.cache.problems(), 0);
+    assert_eq!(site.cache.unreadable_count(), 0);
     let come = come(&mut changes).await;
     let sides: Vec<_> = come
         .iter()
         .map(|c| (c.before.is_some(), c.after.is_some(), c.is_unreadable))
         .collect();
     assert_eq!(sides, [(false, true, false), (true, false, true), (false, true, false)]);
-    assert!(come[1].told().is_none(), "nothing was deleted");
+    assert!(come[1].typed().is_none(), "nothing was deleted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_heartbeat_that_cannot_be_read_is_a_sign_of_life() {
     let (site, host) = (Site::started().await, host_id(1));
-    site.store().put(row(&Key::Heartbeat(host)), "x".into()).await.unwrap();
+    site.store()
+        .put(kv_key(&Key::Heartbeat(host)), "x".into())
+        .await
+        .unwrap();
     site.caught_up().await;
-    assert!(site.cache.heard(tokio::time::Instant::now()).ago_ms.contains_key(&host));
-    assert_eq!(site.cache.problems(), 1);
+    assert!(
+        site.cache
+            .heartbeat_ages(tokio::time::Instant::now())
+            .age_ms
+            .contains_key(&host)
+    );
+    assert_eq!(site.cache.unreadable_count(), 1);
     site.delete(&Key::Heartbeat(host)).await;
     site.caught_up().await;
-    assert_eq!(site.cache.problems(), 0);
-    assert!(site.cache.heard(tokio::time::Instant::now()).ago_ms.is_empty());
+    assert_eq!(site.cache.unreadable_count(), 0);
+    assert!(site.cache.heartbeat_ages(tokio::time::Instant::now()).age_ms.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
     let site = Site::started().await;
-    let kv = KeepsNewer::new(site.store(), site.cache.clone());
+    let kv = ForwardCompatKv::new(site.store(), site.cache.clone());
     let entry = Entry::from(record(1));
     let added = |bytes: Vec<u8>| {
         let mut value: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
@@ -67,16 +75,16 @@ async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
     };
     let stored = site
         .store()
-        .put(row(&entry.key()), added(entry.encode()).into())
+        .put(kv_key(&entry.key()), added(entry.encode()).into())
         .await
         .unwrap();
     site.caught_up().await;
-    let next = record(1).with_power(plasmavmc_types::PowerWanted::Off).unwrap();
+    let next = record(1).with_power(plasmavmc_types::DesiredPower::Off).unwrap();
     let write = Transaction::new().expect(entry.key(), stored).put(next.clone());
     commit(&kv, write).await.unwrap();
     let read = site
         .store()
-        .get(row(&entry.key()), Consistency::Stale)
+        .get(kv_key(&entry.key()), Consistency::Stale)
         .await
         .unwrap()
         .kv
@@ -89,10 +97,10 @@ async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
 #[tokio::test(start_paused = true)]
 async fn nothing_is_written_into_a_format_that_is_not_known() {
     let site = Site::started().await;
-    let kv = KeepsNewer::new(site.store(), site.cache.clone());
+    let kv = ForwardCompatKv::new(site.store(), site.cache.clone());
     commit(&kv, Transaction::new().create_vm(record(1))).await.unwrap();
     site.store()
-        .put(row(&Key::CONFIG), "{\"format\":3}".into())
+        .put(kv_key(&Key::CONFIG), "{\"format\":3}".into())
         .await
         .unwrap();
     site.caught_up().await;
@@ -110,10 +118,10 @@ async fn nothing_is_written_into_a_format_that_is_not_known() {
 async fn a_reader_that_is_too_slow_is_told_so() {
     let site = Site::started().await;
     let mut changes = site.cache.changes();
-    for _ in 0..=cache::CHANGES_KEPT {
+    for _ in 0..=cache::CHANGE_BUFFER_SIZE {
         site.put(placement()).await;
         // Each write is a batch of its own.
         site.caught_up().await;
     }
-    assert_eq!(changes.next().await, Err(ChangesError::Lagged { missed: 1 }));
+    assert_eq!(changes.next().await, Err(ChangeStreamError::Lagged { missed: 1 }));
 }

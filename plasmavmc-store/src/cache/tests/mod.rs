@@ -12,15 +12,15 @@ use async_trait::async_trait;
 use chainfire::kv;
 use chainfire::kv::memory::MemoryKv;
 use chainfire::kv::{
-    Consistency, GetAnswer, Kv, KvError, RangeAnswer, RangeQuery, Revision, Txn, TxnAnswer, WatchStream,
+    Consistency, GetResult, Kv, KvError, RangePage, RangeQuery, Revision, Txn, TxnResult, WatchStream,
 };
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Cache, Change, Changes};
-use crate::{Entry, Key, Transaction, commit, row};
+use super::{Cache, CacheChange, ChangeStream};
+use crate::{Entry, Key, Transaction, commit, kv_key};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -60,7 +60,7 @@ impl Link {
 
 #[async_trait]
 impl Kv for Link {
-    async fn get(&self, key: kv::Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, key: kv::Key, consistency: Consistency) -> Result<GetResult, KvError> {
         if *self.has_no_leader.lock() && consistency == Consistency::Linearizable {
             let reason = "nobody leads".to_owned();
             return Err(KvError::NoLeader { reason });
@@ -68,11 +68,11 @@ impl Kv for Link {
         self.reach()?.get(key, consistency).await
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         self.reach()?.range(query).await
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         self.reach()?.txn(txn).await
     }
 
@@ -126,20 +126,20 @@ impl Site {
     }
 
     async fn delete(&self, key: &Key) -> Revision {
-        self.store().delete(row(key)).await.unwrap().0
+        self.store().delete(kv_key(key)).await.unwrap().0
     }
 
     /// Waits until the cache shows everything that is stored.
     async fn caught_up(&self) {
-        self.cache.listed(SOON).await.unwrap();
+        self.cache.wait_until_loaded(SOON).await.unwrap();
         let answer = self.store().get("/".into(), Consistency::Linearizable).await.unwrap();
-        self.cache.reached(answer.revision, SOON).await.unwrap();
+        self.cache.wait_for_revision(answer.revision, SOON).await.unwrap();
     }
 
     /// Makes the cache miss what `change` does, so that it lists again.
     async fn behind_its_back(&self, change: impl AsyncFnOnce(&Self)) {
         self.caught_up().await;
-        let before = self.cache.figures().listings;
+        let before = self.cache.stats().listings;
         self.link.cut();
         change(self).await;
         let store = self.store();
@@ -147,7 +147,7 @@ impl Site {
         store.compact(now).unwrap();
         self.link.heal();
         let relisted = async {
-            while self.cache.figures().listings == before || !self.cache.figures().is_following {
+            while self.cache.stats().listings == before || !self.cache.stats().is_watching {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
@@ -157,11 +157,11 @@ impl Site {
 }
 
 async fn put(store: &MemoryKv, entry: &Entry) -> Revision {
-    store.put(row(&entry.key()), entry.encode().into()).await.unwrap()
+    store.put(kv_key(&entry.key()), entry.encode().into()).await.unwrap()
 }
 
 /// The changes that have arrived, one by one.
-async fn come(changes: &mut Changes) -> Vec<Change> {
+async fn come(changes: &mut ChangeStream) -> Vec<CacheChange> {
     let mut all = Vec::new();
     while let Ok(batch) = tokio::time::timeout(Duration::from_millis(50), changes.next()).await {
         all.extend(batch.unwrap().iter().cloned());
@@ -170,7 +170,7 @@ async fn come(changes: &mut Changes) -> Vec<Change> {
 }
 
 /// A short form of a change: its revision, its key, and whether there is a value before and after it.
-fn short(change: &Change) -> (Revision, Key, bool, bool) {
+fn short(change: &CacheChange) -> (Revision, Key, bool, bool) {
     let (before, after) = (change.before.is_some(), change.after.is_some());
     (change.revision, change.key.clone(), before, after)
 }

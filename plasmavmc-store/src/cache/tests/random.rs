@@ -9,9 +9,9 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use super::*;
-use crate::cache::replica::Replica;
+use crate::cache::state::CacheState;
 use crate::samples::*;
-use crate::{DecisionId, TheCluster};
+use crate::{DecisionId, SingletonId};
 
 const CHANGES: usize = 10_000;
 
@@ -41,7 +41,7 @@ impl Dice {
         let n = u128::try_from(self.below(5)).unwrap() + 1;
         let (vm, host) = (vm_id(n), HostId::from_uuid(uuid(n)));
         match self.below(18) {
-            0 => Entry::Config(TheCluster, config()),
+            0 => Entry::Config(SingletonId, config()),
             1 => Entry::HostRecord(host, self.draw(any_host())),
             2 => Entry::Session(host, self.draw(any_session())),
             3 => Entry::Heartbeat(host, self.draw(any_heartbeat())),
@@ -89,7 +89,7 @@ impl Dice {
 
     fn op(&mut self) -> Op {
         let entry = self.entry();
-        let key = row(&entry.key());
+        let key = kv_key(&entry.key());
         match self.below(20) {
             0..4 => Op::Delete { key },
             4 => Op::Put {
@@ -119,7 +119,7 @@ struct Told {
 }
 
 impl Told {
-    fn hear(&mut self, batch: &[Change]) {
+    fn hear(&mut self, batch: &[CacheChange]) {
         for change in batch {
             assert!(
                 change.revision >= self.revision,
@@ -143,9 +143,9 @@ impl Told {
     }
 }
 
-fn state(cache: &Cache) -> Replica {
-    let mut state = cache.shared.replica.read().clone();
-    state.heard.clear();
+fn state(cache: &Cache) -> CacheState {
+    let mut state = cache.shared.state.read().clone();
+    state.last_heartbeat.clear();
     state.flow = Default::default();
     state
 }
@@ -189,15 +189,15 @@ async fn play(seed: u8) {
     }
     let stop = CancellationToken::new();
     let fresh = Cache::start(site.store(), stop.clone());
-    fresh.listed(SOON).await.unwrap();
+    fresh.wait_until_loaded(SOON).await.unwrap();
     assert_eq!(state(&site.cache), state(&fresh));
     let listed = state(&fresh);
     for (key, value) in &told.values {
         let shown = listed.view.get(key).map(|stored| stored.value);
         assert_eq!(shown.as_ref(), Some(value), "{key}");
     }
-    assert_eq!(listed.keys() - listed.unreadable.len(), told.values.len());
-    let figures = site.cache.figures();
+    assert_eq!(listed.key_count() - listed.unreadable.len(), told.values.len());
+    let figures = site.cache.stats();
     assert!(figures.listings > 2 && figures.batches > 10, "{figures:?}");
     stop.cancel();
 }

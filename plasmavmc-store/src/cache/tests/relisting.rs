@@ -18,7 +18,7 @@ fn placed(n: u128) -> Entry {
 }
 
 fn heard_ago_ms(site: &Site, host: HostId) -> u64 {
-    site.cache.heard(Instant::now()).ago_ms[&host]
+    site.cache.heartbeat_ages(Instant::now()).age_ms[&host]
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +87,7 @@ async fn a_watch_that_is_overtaken_again_and_again_is_no_gap() {
         })
         .await;
     }
-    let flowing_ms = site.cache.heard(Instant::now()).contact.flowing_for_ms;
+    let flowing_ms = site.cache.heartbeat_ages(Instant::now()).contact.gapless_for_ms;
     assert!(flowing_ms >= 5000, "{flowing_ms}");
 }
 
@@ -99,8 +99,8 @@ async fn a_new_mirror_has_just_heard_of_every_host_there_is() {
     tokio::time::advance(Duration::from_secs(5)).await;
     let stop = CancellationToken::new();
     let second = Cache::start(first.store(), stop.clone());
-    second.listed(SOON).await.unwrap();
-    assert!(second.heard(Instant::now()).ago_ms[&host_id(1)] < 1000);
+    second.wait_until_loaded(SOON).await.unwrap();
+    assert!(second.heartbeat_ages(Instant::now()).age_ms[&host_id(1)] < 1000);
     assert!(heard_ago_ms(&first, host_id(1)) >= 5000);
     stop.cancel();
 }
@@ -110,19 +110,19 @@ async fn while_the_store_is_away_the_view_stays_and_says_how_old_it_is() {
     let site = Site::started().await;
     site.put(placed(1)).await;
     site.caught_up().await;
-    assert_eq!(site.cache.figures().behind_ms, 0);
+    assert_eq!(site.cache.stats().behind_ms, 0);
     site.link.cut();
     tokio::time::sleep(Duration::from_secs(7)).await;
-    let figures = site.cache.figures();
-    assert!(!figures.is_following);
+    let figures = site.cache.stats();
+    assert!(!figures.is_watching);
     assert!((6000..=8000).contains(&figures.behind_ms), "{figures:?}");
     assert_eq!(site.cache.read(|view| view.vms.len()), 1);
     site.link.heal();
     site.put(placed(2)).await;
     // The longest pause between two attempts.
-    site.cache.reached(2, Duration::from_secs(3)).await.unwrap();
+    site.cache.wait_for_revision(2, Duration::from_secs(3)).await.unwrap();
     tokio::task::yield_now().await;
-    assert!(site.cache.figures().is_following);
+    assert!(site.cache.stats().is_watching);
 }
 
 #[tokio::test(start_paused = true)]

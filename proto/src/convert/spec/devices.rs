@@ -5,7 +5,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_types::{
     BackingImage, BridgeName, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation,
-    DiskSerial, ImageName, Invalid, MacAddress, Nic, NicModel, NicNetwork, PoolName,
+    DiskSerial, ImageName, MacAddress, Nic, NicModel, NicNetwork, PoolName, ValidationError,
 };
 
 use super::super::read_enum;
@@ -14,9 +14,9 @@ use crate::api;
 
 impl SpecReader<'_> {
     pub(super) fn disk(&mut self, field: &str, disk: api::Disk) -> Option<Disk> {
-        let name = self.label(&format!("{field}.name"), disk.name)?;
+        let name = self.short_name(&format!("{field}.name"), disk.name)?;
         let location = self.location(&format!("{field}.location"), disk.location);
-        let backing = self.each(&format!("{field}.backing"), disk.backing, Self::backing);
+        let backing = self.read_list(&format!("{field}.backing"), disk.backing, Self::backing);
         let serial = (!disk.serial.is_empty()).then_some(disk.serial);
         let kept_from = (!disk.kept_from.is_empty()).then_some(disk.kept_from);
         let image = (!disk.image.is_empty()).then_some(disk.image);
@@ -41,14 +41,14 @@ impl SpecReader<'_> {
         let image = cdrom.image.filter(|image| image.location.is_some());
         let iso = (!cdrom.iso.is_empty()).then_some(cdrom.iso);
         Some(Cdrom {
-            name: self.label(&format!("{field}.name"), cdrom.name)?,
+            name: self.short_name(&format!("{field}.name"), cdrom.name)?,
             image: image.map(|image| self.location(&format!("{field}.image"), Some(image))),
             iso: iso.and_then(|name| self.checks.take(&format!("{field}.iso"), ImageName::new(name))),
         })
     }
 
     pub(super) fn nic(&mut self, field: &str, nic: api::Nic) -> Option<Nic> {
-        let name = self.label(&format!("{field}.name"), nic.name)?;
+        let name = self.short_name(&format!("{field}.name"), nic.name)?;
         let mac = self.mac(&format!("{field}.mac"), &nic.mac)?;
         let network = self.network(field, nic.network)?;
         let model = match read_enum(&mut self.checks, &format!("{field}.model"), nic.model) {
@@ -66,7 +66,7 @@ impl SpecReader<'_> {
     }
 
     fn address(&mut self, field: &str, text: &str) -> Option<Ipv4Addr> {
-        let malformed = |_| Invalid::whole("address", format!("{text:?} is not an IPv4 address"));
+        let malformed = |_| ValidationError::new("address", format!("{text:?} is not an IPv4 address"));
         let given = (!text.is_empty()).then(|| text.parse().map_err(malformed))?;
         self.checks.take(field, given)
     }
@@ -86,22 +86,22 @@ impl SpecReader<'_> {
                 let pool = self
                     .checks
                     .take(&format!("{field}.volume.pool"), PoolName::new(volume.pool));
-                let label = self.label(&format!("{field}.volume.volume"), volume.volume);
+                let label = self.short_name(&format!("{field}.volume.volume"), volume.volume);
                 match (pool, label) {
                     (Some(pool), Some(volume)) => DiskLocation::Volume { pool, volume },
-                    _ => self.some_location(),
+                    _ => self.placeholder_location(),
                 }
             }
             None => {
-                self.checks.refuse(field, "is missing: specify a volume or a path");
-                self.some_location()
+                self.checks.reject(field, "is missing: specify a volume or a path");
+                self.placeholder_location()
             }
         }
     }
 
     /// A location that nothing else uses.
-    fn some_location(&mut self) -> DiskLocation {
-        let path = format!("/unreadable/{}", self.replacement()).into();
+    fn placeholder_location(&mut self) -> DiskLocation {
+        let path = format!("/unreadable/{}", self.next_placeholder()).into();
         DiskLocation::File { path }
     }
 
@@ -153,14 +153,14 @@ impl SpecReader<'_> {
             if made.is_some() {
                 return made;
             }
-            self.checks.refuse(field, "is missing");
+            self.checks.reject(field, "is missing");
         } else {
             let read = self.checks.take(field, text.parse());
             if read.is_some() {
                 return read;
             }
         }
-        let [.., high, low] = self.replacement().to_be_bytes();
+        let [.., high, low] = self.next_placeholder().to_be_bytes();
         // A locally administered address, which is unlikely to match one from a client.
         MacAddress::new([0x02, 0xff, 0xff, 0xff, high, low]).ok()
     }
@@ -168,7 +168,7 @@ impl SpecReader<'_> {
     fn network(&mut self, field: &str, network: Option<api::nic::Network>) -> Option<NicNetwork> {
         use api::nic::Network;
         match network {
-            Some(Network::Named(name)) => self.label(&format!("{field}.named"), name).map(NicNetwork::Named),
+            Some(Network::Named(name)) => self.short_name(&format!("{field}.named"), name).map(NicNetwork::Named),
             Some(Network::Bridge(name)) => {
                 let bridge = self.checks.take(&format!("{field}.bridge"), BridgeName::new(name));
                 let bridge = bridge.or_else(|| BridgeName::new("unreadable").ok())?;
@@ -177,12 +177,12 @@ impl SpecReader<'_> {
             Some(Network::User(true)) => Some(NicNetwork::User),
             Some(Network::User(false)) => {
                 let problem = "is false, which selects no network: specify named, bridge or user = true";
-                self.checks.refuse(format!("{field}.user"), problem);
+                self.checks.reject(format!("{field}.user"), problem);
                 Some(NicNetwork::User)
             }
             None => {
                 let problem = "is missing: specify named, bridge or user = true";
-                self.checks.refuse(field, problem);
+                self.checks.reject(field, problem);
                 Some(NicNetwork::User)
             }
         }

@@ -7,7 +7,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-use plasmavmc_types::{Invalid, MacAddress, VmId, VmRef, VmSpec};
+use plasmavmc_types::{MacAddress, ValidationError, VmId, VmRef, VmSpec};
 use prost::Message;
 
 use crate::api;
@@ -19,7 +19,7 @@ pub const MAX_SPEC_BYTES: usize = 64 * 1024;
 const MAX_DEVICES: usize = 64;
 
 /// Refuses a specification that is too large to look at. Call it before any work that grows with a request.
-pub fn refuse_large(spec: &api::VmSpec) -> Result<(), Invalid> {
+pub fn check_size(spec: &api::VmSpec) -> Result<(), ValidationError> {
     let (bytes, devices) = (
         spec.encoded_len(),
         spec.disks.len() + spec.cdroms.len() + spec.nics.len(),
@@ -34,7 +34,7 @@ pub fn refuse_large(spec: &api::VmSpec) -> Result<(), Invalid> {
     } else {
         return Ok(());
     };
-    Err(Invalid::whole("VM spec", problem))
+    Err(ValidationError::new("VM spec", problem))
 }
 
 /// Reads a specification from a client. VMs may be given by number or name and are resolved to ids. NICs without an
@@ -43,10 +43,10 @@ pub fn spec_from_api(
     spec: api::VmSpec,
     resolve: impl Fn(&VmRef) -> Option<VmId>,
     mut new_mac: impl FnMut() -> MacAddress,
-) -> Result<VmSpec, Invalid> {
-    refuse_large(&spec)?;
+) -> Result<VmSpec, ValidationError> {
+    check_size(&spec)?;
     let find = |text: &str| {
-        let reference: VmRef = text.parse().map_err(|invalid: Invalid| invalid.to_string())?;
+        let reference: VmRef = text.parse().map_err(|invalid: ValidationError| invalid.to_string())?;
         resolve(&reference).ok_or_else(|| format!("refers to VM {text}, which does not exist"))
     };
     read::read(spec, &find, &mut || Some(new_mac()))
@@ -54,9 +54,9 @@ pub fn spec_from_api(
 
 /// Reads a stored specification. VMs are ids, and every NIC has its address.
 impl TryFrom<api::VmSpec> for VmSpec {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(spec: api::VmSpec) -> Result<Self, Invalid> {
+    fn try_from(spec: api::VmSpec) -> Result<Self, ValidationError> {
         let find = |text: &str| text.parse::<VmId>().map_err(|invalid| invalid.to_string());
         read::read(spec, &find, &mut || None)
     }

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    Affinity, AgentPolicy, AllowedPorts, Checks, CloudInit, Cpu, CpuModel, Dependency, DependencyReached, DirectBoot,
-    Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, HostName, Invalid, LabelKey, LabelValue, MacAddress,
-    MachineType, PasswordHash, ReadyWhen, RestartPolicy, ShortName, SshKey, UserName, VmId, VmName, VmSpec,
-    VmSpecFields,
+    Affinity, AgentPolicy, AllowedPorts, CloudInit, Cpu, CpuModel, Dependency, DependencyCondition, DirectBoot,
+    Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, HostName, LabelKey, LabelValue, MacAddress, MachineType,
+    PasswordHash, ReadyCondition, RestartPolicy, ShortName, SshKey, UserName, ValidationError, Validator, VmId, VmName,
+    VmSpec, VmSpecFields,
 };
 use uuid::Uuid;
 
@@ -22,12 +22,12 @@ pub(super) fn read(
     spec: api::VmSpec,
     find: &dyn Fn(&str) -> Result<VmId, String>,
     new_mac: &mut dyn FnMut() -> Option<MacAddress>,
-) -> Result<VmSpec, Invalid> {
+) -> Result<VmSpec, ValidationError> {
     let mut reader = SpecReader {
-        checks: Checks::of("VM spec"),
+        checks: Validator::new("VM spec"),
         find,
         new_mac,
-        replaced: 0,
+        placeholder_count: 0,
     };
     let checked = reader.fields(spec).map(VmSpec::new);
     let SpecReader { mut checks, .. } = reader;
@@ -35,40 +35,40 @@ pub(super) fn read(
         Some(Ok(spec)) => checks.finish(spec),
         Some(Err(invalid)) => {
             for problem in invalid.problems() {
-                let field = as_in_api(&problem.field);
-                if !is_told(&checks, &field) {
-                    checks.refuse(field, problem.problem.clone());
+                let field = api_field_name(&problem.field);
+                if !is_reported(&checks, &field) {
+                    checks.reject(field, problem.problem.clone());
                 }
             }
             checks.finish(()).and(Err(invalid))
         }
         None => checks
             .finish(())
-            .and_then(|()| Err(Invalid::whole("VM spec", "cannot be read"))),
+            .and_then(|()| Err(ValidationError::new("VM spec", "cannot be read"))),
     }
 }
 
 /// Translates the name of a field to its name in the message, if they differ.
-fn as_in_api(field: &str) -> String {
+fn api_field_name(field: &str) -> String {
     field.replace("restart.on_crash.", "restart.")
 }
 
 /// Whether a problem was already reported for the field, for its parent, or for a part of it.
-fn is_told(checks: &Checks, field: &str) -> bool {
+fn is_reported(checks: &Validator, field: &str) -> bool {
     let is_part = |part: &str, whole: &str| {
         part.strip_prefix(whole)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
     };
-    let mut told = checks.problems().iter();
-    told.any(|problem| is_part(&problem.field, field) || is_part(field, &problem.field))
+    let mut reported = checks.problems().iter();
+    reported.any(|problem| is_part(&problem.field, field) || is_part(field, &problem.field))
 }
 
 pub(super) struct SpecReader<'a> {
-    pub checks: Checks,
+    pub checks: Validator,
     find: &'a dyn Fn(&str) -> Result<VmId, String>,
     new_mac: &'a mut dyn FnMut() -> Option<MacAddress>,
     /// How many values were replaced. Each replacement is different, so that none looks like a duplicate.
-    replaced: u32,
+    placeholder_count: u32,
 }
 
 impl SpecReader<'_> {
@@ -82,10 +82,10 @@ impl SpecReader<'_> {
             machine: self.machine(&spec.machine),
             firmware: self.firmware(spec.firmware),
             direct_boot: spec.direct_boot.map(direct_boot),
-            disks: self.each("disks", spec.disks, Self::disk),
-            cdroms: self.each("cdroms", spec.cdroms, Self::cdrom),
-            nics: self.each("nics", spec.nics, Self::nic),
-            boot_order: self.each("boot_order", spec.boot_order, Self::label),
+            disks: self.read_list("disks", spec.disks, Self::disk),
+            cdroms: self.read_list("cdroms", spec.cdroms, Self::cdrom),
+            nics: self.read_list("nics", spec.nics, Self::nic),
+            boot_order: self.read_list("boot_order", spec.boot_order, Self::short_name),
             display: self.display(spec.display),
             rng: spec.rng.unwrap_or(true),
             balloon: spec.balloon.unwrap_or(true),
@@ -95,17 +95,17 @@ impl SpecReader<'_> {
             ha: self.ha(spec.ha),
             priority: self.priority(spec.priority),
             restart: self.restart(spec.restart),
-            depends_on: self.each("depends_on", spec.depends_on, Self::dependency),
+            depends_on: self.read_list("depends_on", spec.depends_on, Self::dependency),
             start_delay_s: spec.start_delay_s,
             start_paused: spec.start_paused,
             affinity: self.affinity(spec.affinity.unwrap_or_default()),
             labels: self.labels(spec.labels),
             cloud_init: spec.cloud_init.and_then(|cloud_init| self.cloud_init(cloud_init)),
-            protected: spec.protected,
+            deletion_protection: spec.deletion_protection,
             notes: spec.notes,
             tpm: spec.tpm,
-            copies: spec.copies.max(1),
-            exposed_ports: self.each("exposed_ports", spec.exposed_ports, Self::exposed_port),
+            replicas: spec.replicas.max(1),
+            exposed_ports: self.read_list("exposed_ports", spec.exposed_ports, Self::exposed_port),
             allowed_ports: self.allowed_ports(&spec.allowed_ports),
             ready_when: self.ready_when(spec.ready_when.unwrap_or_default()),
             ..VmSpecFields::new(name, 0, 0)
@@ -113,7 +113,7 @@ impl SpecReader<'_> {
     }
 
     /// Reads each entry of a list and reports problems under the entry's own name.
-    pub fn each<M, T>(
+    pub fn read_list<M, T>(
         &mut self,
         field: &str,
         entries: Vec<M>,
@@ -127,9 +127,9 @@ impl SpecReader<'_> {
     }
 
     /// A number for the next replacement.
-    pub fn replacement(&mut self) -> u32 {
-        self.replaced += 1;
-        self.replaced
+    pub fn next_placeholder(&mut self) -> u32 {
+        self.placeholder_count += 1;
+        self.placeholder_count
     }
 
     /// A new address, if this reader may create one.
@@ -137,15 +137,15 @@ impl SpecReader<'_> {
         (self.new_mac)()
     }
 
-    pub fn label(&mut self, field: &str, text: String) -> Option<ShortName> {
+    pub fn short_name(&mut self, field: &str, text: String) -> Option<ShortName> {
         let label = self.checks.take(field, ShortName::new(text));
-        label.or_else(|| ShortName::new(format!("unreadable-{}", self.replacement())).ok())
+        label.or_else(|| ShortName::new(format!("unreadable-{}", self.next_placeholder())).ok())
     }
 
     fn vm(&mut self, field: &str, text: &str) -> VmId {
         (self.find)(text).unwrap_or_else(|problem| {
-            self.checks.refuse(field, problem);
-            VmId::from_uuid(Uuid::from_u128(u128::MAX - u128::from(self.replacement())))
+            self.checks.reject(field, problem);
+            VmId::from_uuid(Uuid::from_u128(u128::MAX - u128::from(self.next_placeholder())))
         })
     }
 
@@ -175,16 +175,16 @@ impl SpecReader<'_> {
         port
     }
 
-    fn ready_when(&mut self, when: api::ReadyWhen) -> Option<ReadyWhen> {
+    fn ready_when(&mut self, when: api::ReadyWhen) -> Option<ReadyCondition> {
         match (when.port, when.script) {
             (0, script) if script.is_empty() => None,
-            (0, script) => Some(ReadyWhen::Script(script)),
+            (0, script) => Some(ReadyCondition::Script(script)),
             (port, script) if script.is_empty() => {
                 let port = self.port("ready_when.port".to_owned(), port);
-                port.map(ReadyWhen::Port)
+                port.map(ReadyCondition::Port)
             }
             _ => {
-                self.checks.refuse("ready_when", "has a port and a script: choose one");
+                self.checks.reject("ready_when", "has a port and a script: choose one");
                 None
             }
         }
@@ -204,7 +204,7 @@ impl SpecReader<'_> {
             self.checks.take(field, PasswordHash::new(hash))
         });
         let key = |reader: &mut Self, field: &str, key: String| reader.checks.take(field, SshKey::new(key.trim()));
-        let ssh_keys = self.each("cloud_init.ssh_keys", cloud_init.ssh_keys, key);
+        let ssh_keys = self.read_list("cloud_init.ssh_keys", cloud_init.ssh_keys, key);
         let user = self.checks.take("cloud_init.user", UserName::new(cloud_init.user))?;
         Some(CloudInit {
             ssh_keys,
@@ -296,8 +296,8 @@ impl SpecReader<'_> {
     fn dependency(&mut self, field: &str, dependency: api::Dependency) -> Option<Dependency> {
         let vm = self.vm(&format!("{field}.vm"), &dependency.vm);
         let until = match read_enum(&mut self.checks, &format!("{field}.until"), dependency.until) {
-            None | Some(api::DependencyReached::Ready) => DependencyReached::Ready,
-            Some(api::DependencyReached::Running) => DependencyReached::Running,
+            None | Some(api::DependencyReached::Ready) => DependencyCondition::Ready,
+            Some(api::DependencyReached::Running) => DependencyCondition::Running,
         };
         Some(Dependency { vm, until })
     }
@@ -306,15 +306,15 @@ impl SpecReader<'_> {
         let vm = |reader: &mut Self, field: &str, text: String| Some(reader.vm(field, &text));
         let host = |reader: &mut Self, field: &str, text: String| {
             let host = reader.checks.take(field, HostName::new(text));
-            host.or_else(|| HostName::new(format!("unreadable-{}", reader.replacement())).ok())
+            host.or_else(|| HostName::new(format!("unreadable-{}", reader.next_placeholder())).ok())
         };
         Affinity {
-            hosts: self.each("affinity.hosts", affinity.hosts, host),
-            apart_from: self.each("affinity.apart_from", affinity.apart_from, vm),
-            together_with: self.each("affinity.together_with", affinity.together_with, vm),
-            prefer_hosts: self.each("affinity.prefer_hosts", affinity.prefer_hosts, host),
-            prefer_apart_from: self.each("affinity.prefer_apart_from", affinity.prefer_apart_from, vm),
-            prefer_together_with: self.each("affinity.prefer_together_with", affinity.prefer_together_with, vm),
+            hosts: self.read_list("affinity.hosts", affinity.hosts, host),
+            apart_from: self.read_list("affinity.apart_from", affinity.apart_from, vm),
+            together_with: self.read_list("affinity.together_with", affinity.together_with, vm),
+            prefer_hosts: self.read_list("affinity.prefer_hosts", affinity.prefer_hosts, host),
+            prefer_apart_from: self.read_list("affinity.prefer_apart_from", affinity.prefer_apart_from, vm),
+            prefer_together_with: self.read_list("affinity.prefer_together_with", affinity.prefer_together_with, vm),
         }
     }
 }

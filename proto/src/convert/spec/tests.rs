@@ -1,8 +1,8 @@
 use std::cell::Cell;
 
 use plasmavmc_types::{
-    AgentPolicy, DiskAio, DiskDiscard, DiskLocation, HaPolicy, Invalid, MacAddress, NicNetwork, PasswordHash,
-    RestartPolicy, ShortName, VmId, VmName, VmRef, VmSpec, VmSpecFields,
+    AgentPolicy, DiskAio, DiskDiscard, DiskLocation, HaPolicy, MacAddress, NicNetwork, PasswordHash, RestartPolicy,
+    ShortName, ValidationError, VmId, VmName, VmRef, VmSpec, VmSpecFields,
 };
 use prost::Message;
 use uuid::Uuid;
@@ -17,7 +17,7 @@ fn known_vm() -> VmId {
 }
 
 /// Resolves only one VM, by its id and as `db`.
-fn read(spec: api::VmSpec) -> Result<VmSpec, Invalid> {
+fn read(spec: api::VmSpec) -> Result<VmSpec, ValidationError> {
     let resolve = |vm: &VmRef| match vm {
         VmRef::Name(name) => (name.as_str() == "db").then(known_vm),
         VmRef::Id(id) => (*id == known_vm()).then_some(*id),
@@ -154,14 +154,14 @@ fn what_is_given_counts() {
             apart_from: vms(),
             ..Default::default()
         }),
-        protected: true,
+        deletion_protection: true,
         tpm: true,
         exposed_ports: vec![exposed(8080, 80)],
         allowed_ports: "80,22".to_owned(),
         ..smallest()
     })
     .unwrap();
-    assert!(spec.protected && api::VmSpec::from(&spec).protected);
+    assert!(spec.deletion_protection && api::VmSpec::from(&spec).deletion_protection);
     assert!(spec.tpm && api::VmSpec::from(&spec).tpm);
     assert_eq!(api::VmSpec::from(&spec).exposed_ports, [exposed(8080, 80)]);
     assert_eq!(api::VmSpec::from(&spec).allowed_ports, "22,80");

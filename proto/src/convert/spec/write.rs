@@ -4,9 +4,9 @@
 use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_types::{
-    Affinity, AgentPolicy, BackingImage, Cdrom, CloudInit, Dependency, DependencyReached, DirectBoot, Disk, DiskAio,
+    Affinity, AgentPolicy, BackingImage, Cdrom, CloudInit, Dependency, DependencyCondition, DirectBoot, Disk, DiskAio,
     DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy,
-    Nic, NicModel, NicNetwork, ReadyWhen, RestartPolicy, VmSpec,
+    Nic, NicModel, NicNetwork, ReadyCondition, RestartPolicy, VmSpec,
 };
 
 use crate::api;
@@ -55,10 +55,10 @@ impl From<&VmSpec> for api::VmSpec {
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .collect(),
             cloud_init: spec.cloud_init.as_ref().map(cloud_init),
-            protected: spec.protected,
+            deletion_protection: spec.deletion_protection,
             notes: spec.notes.clone(),
             tpm: spec.tpm,
-            copies: spec.copies,
+            replicas: spec.replicas,
             exposed_ports: spec.exposed_ports.iter().map(exposed_port).collect(),
             allowed_ports: spec.allowed_ports.as_ref().map(ToString::to_string).unwrap_or_default(),
             ready_when: spec.ready_when.as_ref().map(ready_when),
@@ -228,17 +228,17 @@ fn dependency(dependency: &Dependency) -> api::Dependency {
     api::Dependency {
         vm: dependency.vm.to_string(),
         until: match dependency.until {
-            DependencyReached::Ready => api::DependencyReached::Ready,
-            DependencyReached::Running => api::DependencyReached::Running,
+            DependencyCondition::Ready => api::DependencyReached::Ready,
+            DependencyCondition::Running => api::DependencyReached::Running,
         }
         .into(),
     }
 }
 
-fn ready_when(when: &ReadyWhen) -> api::ReadyWhen {
+fn ready_when(when: &ReadyCondition) -> api::ReadyWhen {
     let (port, script) = match when {
-        ReadyWhen::Port(port) => (port.get().into(), String::new()),
-        ReadyWhen::Script(script) => (0, script.clone()),
+        ReadyCondition::Port(port) => (port.get().into(), String::new()),
+        ReadyCondition::Script(script) => (0, script.clone()),
     };
     api::ReadyWhen { port, script }
 }

@@ -1,89 +1,90 @@
 //! Turns the lease of a running VM on and off. The order to the guard may be late, like every message: then the server
 //! stops waiting, but the guard still executes the order, unless it has executed a later one.
 
-use plasmavmc_core::reconcile::Holding;
+use plasmavmc_core::reconcile::LeaseActivity;
 use plasmavmc_types::{AttemptId, VmId};
 
-use crate::world::{Event, LeaseOrder, World};
+use crate::world::{LeaseRequest, SimEvent, World};
 
-const SET_WITHIN_MS: u64 = 2000;
+const SET_LEASE_TIMEOUT_MS: u64 = 2000;
 
 impl World {
-    pub fn set_lease(&mut self, site: usize, life: u64, (vm, attempt): (VmId, AttemptId), leased: bool) {
-        let number = self.store.number();
+    pub fn set_lease(&mut self, site: usize, run_id: u64, (vm, attempt): (VmId, AttemptId), leased: bool) {
+        let number = self.store.next_id();
         if let Some(entry) = self.entry(site, vm) {
-            entry.holding = Some((Holding::Leasing, number));
+            entry.lease_action = Some((LeaseActivity::Updating, number));
         }
-        let mut takes = self.rng.within(self.setup.delays.act);
+        let mut duration_ms = self.rng.in_range(self.setup.delays.action);
         if !self.healed && self.rng.percent(self.setup.delays.late_percent) {
-            takes += self.rng.within(self.setup.delays.late);
+            duration_ms += self.rng.in_range(self.setup.delays.late);
         }
-        let order = LeaseOrder {
+        let request = LeaseRequest {
             vm,
-            life,
+            run_id,
             number,
             attempt,
             leased,
         };
-        self.after(takes, Event::LeaseOrder { site, order });
-        self.after(
-            SET_WITHIN_MS,
-            Event::LeaseSet {
+        self.schedule_in(duration_ms, SimEvent::LeaseRequest { site, request });
+        self.schedule_in(
+            SET_LEASE_TIMEOUT_MS,
+            SimEvent::LeaseSet {
                 site,
-                order,
+                request,
                 done: false,
             },
         );
     }
 
     /// The order arrives at the guard, even if the server that sent it is gone.
-    pub fn lease_ordered(&mut self, site: usize, order: LeaseOrder) {
+    pub fn on_lease_request(&mut self, site: usize, request: LeaseRequest) {
         let local = self.local_ms(site);
         let here = &mut self.sites[site];
-        let is_it =
-            |qemu: &&mut crate::world::host::Qemu| qemu.lives() && qemu.attempt == order.attempt && !qemu.stopped;
-        let qemu = here.qemus.get_mut(&order.vm).filter(is_it);
-        let (Some(qemu), Some(guard)) = (qemu, &mut here.guard) else {
-            return self.lease_set(site, order, false);
+        let is_it = |qemu: &&mut crate::world::host::SimQemu| {
+            qemu.is_alive() && qemu.attempt == request.attempt && !qemu.stopped
         };
-        let may = order.number > qemu.lease_order && (guard.deadman.may_thaw(local) || !order.leased);
+        let qemu = here.qemus.get_mut(&request.vm).filter(is_it);
+        let (Some(qemu), Some(guard)) = (qemu, &mut here.guard) else {
+            return self.on_lease_result(site, request, false);
+        };
+        let may = request.number > qemu.last_lease_request && (guard.deadman.may_thaw(local) || !request.leased);
         if may {
-            (qemu.leased, qemu.lease_order) = (order.leased, order.number);
-            match order.leased {
-                true => guard.leased.insert(order.vm),
-                false => guard.leased.remove(&order.vm),
+            (qemu.leased, qemu.last_lease_request) = (request.leased, request.number);
+            match request.leased {
+                true => guard.leased.insert(request.vm),
+                false => guard.leased.remove(&request.vm),
             };
             // After a migration, this is when the claim is made.
-            let claims = (order.leased && qemu.shared).then_some(qemu.incarnation);
+            let claims = (request.leased && qemu.shared).then_some(qemu.incarnation);
             if let Some(incarnation) = claims {
-                let _ = self.claim_beside(site, order.vm, incarnation);
+                let _ = self.create_claim_file(site, request.vm, incarnation);
             }
-            let (vm_name, name) = (self.vm_name(order.vm), self.sites[site].name.clone());
-            let not = if order.leased { "" } else { "not " };
-            self.detail(|| format!("the guard of {name} does {not}hold {vm_name} by the lease"));
+            let (vm_name, name) = (self.vm_name(request.vm), self.sites[site].name.clone());
+            let not = if request.leased { "" } else { "not " };
+            self.log_detail(|| format!("the guard of {name} does {not}hold {vm_name} by the lease"));
         }
-        self.lease_set(site, order, may);
-        self.guard_wakes(site);
+        self.on_lease_result(site, request, may);
+        self.schedule_guard_tick(site);
     }
 
     /// The server learns that the order was executed, or stops waiting.
-    pub fn lease_set(&mut self, site: usize, order: LeaseOrder, done: bool) {
-        if self.sites[site].server_of(order.life).is_none() {
+    pub fn on_lease_result(&mut self, site: usize, request: LeaseRequest, done: bool) {
+        if self.sites[site].server_for_run(request.run_id).is_none() {
             return;
         }
-        let Some(entry) = self.entry(site, order.vm) else {
+        let Some(entry) = self.entry(site, request.vm) else {
             return;
         };
-        if entry.holding != Some((Holding::Leasing, order.number)) {
+        if entry.lease_action != Some((LeaseActivity::Updating, request.number)) {
             return;
         }
-        entry.holding = None;
+        entry.lease_action = None;
         entry.lease_unsure = !done;
         if done {
-            entry.knows_leased = order.leased;
+            entry.believed_leased = request.leased;
         } else {
-            self.rest(site, order.vm);
+            self.back_off(site, request.vm);
         }
-        self.look_soon(site, 1);
+        self.schedule_reconcile(site, 1);
     }
 }

@@ -2,20 +2,20 @@
 //!
 //! ```text
 //!   contact the session and the heartbeats
-//!   life    servers that start, catch up and take over
-//!   look    the state of the host, and the decisions based on it
-//!   acts    executes decisions and handles their results
+//!   lifecycle  servers that start, catch up and take over
+//!   observe  the state of the host, and the decisions based on it
+//!   actions  executes decisions and handles their results
 //!   work    actions on QEMUs
 //!   migrate the two QEMUs of a live migration
 //!   thaw    the two proofs before a guest continues
 //! ```
 //! Must never: make decisions, or use information that this host has not received.
 
-mod acts;
-mod contact;
+mod actions;
 mod leasing;
-mod life;
-mod look;
+mod lifecycle;
 mod migrate;
+mod observe;
+mod session;
 mod thaw;
 mod work;

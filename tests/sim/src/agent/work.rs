@@ -1,154 +1,166 @@
 //! Actions on QEMUs, with the true state of locks, claims and signals.
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::reconcile::{Doing, LaunchFailure, LaunchFailureKind, Order, Ordered};
-use plasmavmc_types::{AttemptId, Exit, Incarnation, PauseCause, VmId};
+use plasmavmc_core::reconcile::{CommandRequest, LaunchFailure, LaunchFailureKind, LifecycleCommand, MachineActivity};
+use plasmavmc_types::{AttemptId, Incarnation, PauseCause, QemuExit, VmId};
 
 use crate::breaks::Break;
-use crate::world::check::GUEST_STAYS_ON;
-use crate::world::host::{Qemu, Run, Work};
+use crate::world::check::GUEST_DID_NOT_POWER_OFF;
+use crate::world::host::{SimQemu, SimRunState, VmWork};
 use crate::world::replicas::StartApproval;
-use crate::world::{Event, World};
+use crate::world::{SimEvent, World};
 
-const STOPPED_AGAIN_MS: u64 = 200;
+const POWER_OFF_RETRY_INTERVAL_MS: u64 = 200;
 
 /// Why an action failed.
-pub type Failure = (LaunchFailureKind, String);
+pub type WorkFailure = (LaunchFailureKind, String);
 
 impl World {
     /// Whether an action on a QEMU fails, at random.
-    pub fn fails(&mut self) -> bool {
+    pub fn should_fail(&mut self) -> bool {
         !self.healed && self.rng.percent(self.setup.delays.fail_percent)
     }
 
     /// An action on a machine ends, unless a later one has replaced it.
-    pub fn work_done(&mut self, site: usize, life: u64, vm: VmId, number: u64) {
-        if self.sites[site].server_of(life).is_none() {
+    pub fn finish_work(&mut self, site: usize, run_id: u64, vm: VmId, number: u64) {
+        if self.sites[site].server_for_run(run_id).is_none() {
             return;
         }
         let Some(entry) = self
             .entry(site, vm)
-            .filter(|entry| entry.doing.is_some_and(|(_, it)| it == number))
+            .filter(|entry| entry.activity.is_some_and(|(_, it)| it == number))
         else {
             return;
         };
         let approval = entry.approval;
         if approval == StartApproval::Requested {
-            let takes = self.rng.within(self.setup.delays.launch);
-            return self.after(takes, Event::Work { site, life, vm, number });
+            let duration_ms = self.rng.in_range(self.setup.delays.launch);
+            return self.schedule_in(
+                duration_ms,
+                SimEvent::WorkDone {
+                    site,
+                    run_id,
+                    vm,
+                    number,
+                },
+            );
         }
         let Some(work) = entry.work.take() else { return };
-        if let Work::Order { ordered, is_refused } = &work {
-            return self.carry_order(site, vm, ordered, *is_refused);
+        if let VmWork::Operation { ordered, is_refused } = &work {
+            return self.execute_operation(site, vm, ordered, *is_refused);
         }
-        entry.doing = None;
-        if let Work::Disks { attempt, volumes } = &work {
+        entry.activity = None;
+        if let VmWork::Disks { attempt, volumes } = &work {
             entry.volumes = Some((*attempt, volumes.clone()));
         }
-        let fails = self.fails();
+        let fails = self.should_fail();
         match &work {
-            Work::Launch { attempt, .. } => {
+            VmWork::Launch { attempt, .. } => {
                 let done = match fails {
                     _ if approval == StartApproval::Refused => {
-                        Err((LaunchFailureKind::Waits, "its replicas are not ready".to_owned()))
+                        Err((LaunchFailureKind::ResourceBusy, "its replicas are not ready".to_owned()))
                     }
-                    true => Err(self.mishap(site, vm, &work)),
+                    true => Err(self.inject_launch_failure(site, vm, &work)),
                     false => self.do_work(site, vm, &work),
                 };
-                self.launched(site, vm, *attempt, done);
+                self.on_launch_result(site, vm, *attempt, done);
             }
-            Work::Send(migration) => self.end_sending(site, vm, migration),
-            _ if fails || self.do_work(site, vm, &work).is_err() => self.rest(site, vm),
+            VmWork::Send(migration) => self.finish_send(site, vm, migration),
+            _ if fails || self.do_work(site, vm, &work).is_err() => self.back_off(site, vm),
             _ => {}
         }
-        self.look_soon(site, 1);
+        self.schedule_reconcile(site, 1);
     }
 
     /// Makes a launch fail in a random way, possibly with leftovers.
-    fn mishap(&mut self, site: usize, vm: VmId, work: &Work) -> Failure {
+    fn inject_launch_failure(&mut self, site: usize, vm: VmId, work: &VmWork) -> WorkFailure {
         if self.rng.percent(30) {
             drop(self.do_work(site, vm, work));
         }
         let kinds = [
-            LaunchFailureKind::Waits,
-            LaunchFailureKind::Broke,
+            LaunchFailureKind::ResourceBusy,
+            LaunchFailureKind::Transient,
             LaunchFailureKind::Refused,
         ];
-        let kind = *self.rng.pick(&kinds).unwrap_or(&LaunchFailureKind::Broke);
+        let kind = *self.rng.pick(&kinds).unwrap_or(&LaunchFailureKind::Transient);
         (kind, "something went wrong".to_owned())
     }
 
     /// Executes the action, even if the server that started it is gone.
-    pub fn do_work(&mut self, site: usize, vm: VmId, work: &Work) -> Result<(), Failure> {
+    pub fn do_work(&mut self, site: usize, vm: VmId, work: &VmWork) -> Result<(), WorkFailure> {
         let is_done = match work {
-            Work::Launch { .. } => return self.spawn_qemu(site, vm, work),
-            Work::Cont { attempt } => self.cont(site, vm, *attempt),
-            Work::GoOn { attempt } => self.go_on(site, vm, *attempt),
-            Work::Send(migration) => {
-                self.end_sending(site, vm, migration);
+            VmWork::Launch { .. } => return self.spawn_qemu(site, vm, work),
+            VmWork::Cont { attempt } => self.cont(site, vm, *attempt),
+            VmWork::ResumeAfterMigration { attempt } => self.resume_after_migration(site, vm, *attempt),
+            VmWork::Send(migration) => {
+                self.finish_send(site, vm, migration);
                 true
             }
-            Work::Hold { attempt, goes_on } => self.hold(site, vm, *attempt, *goes_on),
-            Work::Kill { attempt } => {
-                if self.sites[site].living(vm).is_some_and(|qemu| qemu.attempt == *attempt)
-                    || self.breaks(Break::ClaimWithoutAttempt)
+            VmWork::PauseOrResume { attempt, resume } => self.pause_or_resume(site, vm, *attempt, *resume),
+            VmWork::Kill { attempt } => {
+                if self.sites[site]
+                    .live_qemu(vm)
+                    .is_some_and(|qemu| qemu.attempt == *attempt)
+                    || self.has_break(Break::ClaimWithoutAttempt)
                 {
-                    self.kill_qemu(site, vm, Exit::Killed);
+                    self.kill_qemu(site, vm, QemuExit::Killed);
                 }
                 true
             }
-            Work::Disks { .. } | Work::Order { .. } | Work::Leave | Work::Clear => true,
+            VmWork::Disks { .. } | VmWork::Operation { .. } | VmWork::DepartureShutdown | VmWork::Clear => true,
         };
         match is_done {
             true => Ok(()),
-            false => Err((LaunchFailureKind::Waits, "it cannot be done now".to_owned())),
+            false => Err((LaunchFailureKind::ResourceBusy, "it cannot be done now".to_owned())),
         }
     }
 
-    fn launched(&mut self, site: usize, vm: VmId, attempt: AttemptId, done: Result<(), Failure>) {
-        let leased = self.sites[site].living(vm).map(|qemu| qemu.leased);
+    fn on_launch_result(&mut self, site: usize, vm: VmId, attempt: AttemptId, done: Result<(), WorkFailure>) {
+        let leased = self.sites[site].live_qemu(vm).map(|qemu| qemu.leased);
         if let Err((_, text)) = &done {
             let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
-            self.fact(|| format!("{vm_name} not started on {name}: {text}"));
+            self.log_fact(|| format!("{vm_name} not started on {name}: {text}"));
         }
         let Some(entry) = self.entry(site, vm) else { return };
         match done {
             Ok(()) => {
-                entry.has_machine = Some(attempt);
-                (entry.knows_leased, entry.lease_unsure) = (leased == Some(true), false);
+                entry.machine_attempt = Some(attempt);
+                (entry.believed_leased, entry.lease_unsure) = (leased == Some(true), false);
             }
             Err((kind, text)) => {
                 entry.launch_failed = Some(LaunchFailure { attempt, kind, text });
-                entry.left_alone = leased.is_some();
+                entry.adoption_failed = leased.is_some();
             }
         }
     }
 
     /// Pauses or continues the guest.
-    fn hold(&mut self, site: usize, vm: VmId, attempt: AttemptId, goes_on: bool) -> bool {
+    fn pause_or_resume(&mut self, site: usize, vm: VmId, attempt: AttemptId, resume: bool) -> bool {
         // The daemon refuses a pause that the keeper would undo.
         let is_stalled = self.sites[site]
-            .living(vm)
-            .is_some_and(|qemu| qemu.run == Run::Paused(PauseCause::IoError));
-        if !goes_on && is_stalled && self.has_io_error(site, vm) {
+            .live_qemu(vm)
+            .is_some_and(|qemu| qemu.run == SimRunState::Paused(PauseCause::IoError));
+        if !resume && is_stalled && self.has_io_error(site, vm) {
             return false;
         }
-        let is_it = |qemu: &&mut Qemu| qemu.attempt == attempt && !qemu.stopped && !qemu.monitor_is_silent;
+        let is_it = |qemu: &&mut SimQemu| qemu.attempt == attempt && !qemu.stopped && !qemu.monitor_is_silent;
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(is_it) else {
             return false;
         };
         match qemu.run {
-            Run::Running if !goes_on => qemu.run = Run::Paused(PauseCause::Asked),
-            Run::Paused(_) if goes_on && !qemu.freeze_mark => qemu.run = Run::Running,
-            Run::Sent | Run::Incoming { .. } if goes_on => return self.go_on(site, vm, attempt),
+            SimRunState::Running if !resume => qemu.run = SimRunState::Paused(PauseCause::Requested),
+            SimRunState::Paused(_) if resume && !qemu.freeze_mark => qemu.run = SimRunState::Running,
+            SimRunState::PostMigrate | SimRunState::Incoming { .. } if resume => {
+                return self.resume_after_migration(site, vm, attempt);
+            }
             _ => {}
         }
         true
     }
 
     /// Starts a process with a paused guest, unless another process holds a resource that it needs.
-    fn spawn_qemu(&mut self, site: usize, vm: VmId, work: &Work) -> Result<(), Failure> {
-        let Work::Launch {
+    fn spawn_qemu(&mut self, site: usize, vm: VmId, work: &VmWork) -> Result<(), WorkFailure> {
+        let VmWork::Launch {
             attempt,
             incarnation,
             leased,
@@ -159,21 +171,24 @@ impl World {
             return Ok(());
         };
         let here = &self.sites[site];
-        let waits = |text: &str| Err((LaunchFailureKind::Waits, text.to_owned()));
+        let waits = |text: &str| Err((LaunchFailureKind::ResourceBusy, text.to_owned()));
         if here.guard.is_none() {
             return waits("the guard is not there");
         }
-        if here.guard_held_ms > self.now_ms {
+        if here.guard_blocked_until_ms > self.now_ms {
             return waits("the guard does not answer");
         }
-        if self.broken.contains(&(site, vm)) {
-            return Err((LaunchFailureKind::Broke, "broken: QEMU ended with code 1".to_owned()));
+        if self.failing_launches.contains(&(site, vm)) {
+            return Err((
+                LaunchFailureKind::Transient,
+                "broken: QEMU ended with code 1".to_owned(),
+            ));
         }
-        if here.living(vm).is_some() {
+        if here.live_qemu(vm).is_some() {
             return waits("a QEMU of it has the directory");
         }
         if *shared && !receives {
-            if let Err(text) = self.claim_beside(site, vm, *incarnation) {
+            if let Err(text) = self.create_claim_file(site, vm, *incarnation) {
                 return waits(text);
             }
             if self.is_locked(vm) {
@@ -184,17 +199,17 @@ impl World {
             return Err((LaunchFailureKind::Refused, "its disks are missing".to_owned()));
         }
         self.pids += 1;
-        let qemu = Qemu {
+        let qemu = SimQemu {
             attempt: *attempt,
             incarnation: *incarnation,
             leased: *leased,
-            lease_order: 0,
+            last_lease_request: 0,
             run: if *receives {
-                Run::Incoming { has_memory: false }
+                SimRunState::Incoming { has_memory: false }
             } else {
-                Run::Prelaunch
+                SimRunState::Prelaunch
             },
-            memory: 0,
+            memory_version: 0,
             stopped: false,
             freeze_mark: false,
             shared: *shared,
@@ -211,22 +226,27 @@ impl World {
                 guard.leased.insert(vm);
             }
         }
-        self.guard_wakes(site);
+        self.schedule_guard_tick(site);
         Ok(())
     }
 
     /// Whether a process holds the lock of the VM's disk, or a dead host still does.
     pub(super) fn is_locked(&self, vm: VmId) -> bool {
-        let expires = self.pool.held_until.get(&vm).copied().unwrap_or(0);
+        let expires = self.pool.locked_until.get(&vm).copied().unwrap_or(0);
         expires > self.now_ms
             || self
                 .sites
                 .iter()
-                .any(|site| site.living(vm).is_some_and(Qemu::has_lock))
+                .any(|site| site.live_qemu(vm).is_some_and(SimQemu::has_lock))
     }
 
     /// `<vm>.claims/<incarnation>`: created exclusively, never overwritten; the highest one wins.
-    pub(super) fn claim_beside(&mut self, site: usize, vm: VmId, incarnation: Incarnation) -> Result<(), &'static str> {
+    pub(super) fn create_claim_file(
+        &mut self,
+        site: usize,
+        vm: VmId,
+        incarnation: Incarnation,
+    ) -> Result<(), &'static str> {
         let mine = (self.sites[site].host, self.sites[site].instance);
         let claims = self.pool.claims.entry(vm).or_default();
         if claims.keys().next_back().is_some_and(|highest| *highest > incarnation) {
@@ -243,66 +263,66 @@ impl World {
     /// The guest executes for the first time. A leased one may do so only before the lease deadline.
     fn cont(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
         let local = self.local_ms(site);
-        let (no_guard, memory) = (self.breaks(Break::NoGuard), self.store.number());
+        let (no_guard, memory) = (self.has_break(Break::NoGuard), self.store.next_id());
         let here = &mut self.sites[site];
         let is_ahead = here.guard.as_ref().is_some_and(|guard| guard.deadman.may_thaw(local));
         let Some(qemu) = here
             .qemus
             .get_mut(&vm)
-            .filter(|qemu| qemu.attempt == attempt && qemu.lives())
+            .filter(|qemu| qemu.attempt == attempt && qemu.is_alive())
         else {
             return false;
         };
         if (qemu.leased && !is_ahead && !no_guard) || qemu.stopped {
             return false;
         }
-        if qemu.run == Run::Prelaunch {
-            (qemu.run, qemu.booted_ms, qemu.memory) = (Run::Running, self.now_ms, memory);
+        if qemu.run == SimRunState::Prelaunch {
+            (qemu.run, qemu.booted_ms, qemu.memory_version) = (SimRunState::Running, self.now_ms, memory);
             self.counts.starts += 1;
             self.pool.written.insert(vm);
             let incarnation = qemu.incarnation;
             let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
-            self.fact(|| format!("{vm_name} executes on {name} (incarnation {incarnation})"));
+            self.log_fact(|| format!("{vm_name} executes on {name} (incarnation {incarnation})"));
             self.check_disks_at_start(site, vm);
         }
         true
     }
 
-    fn carry_order(&mut self, site: usize, vm: VmId, ordered: &Ordered, is_refused: bool) {
+    fn execute_operation(&mut self, site: usize, vm: VmId, ordered: &CommandRequest, is_refused: bool) {
         let now_ms = self.now_ms;
-        let fails = self.fails();
-        let is_it = |qemu: &&mut Qemu| qemu.attempt == ordered.attempt && qemu.lives();
+        let fails = self.should_fail();
+        let is_it = |qemu: &&mut SimQemu| qemu.attempt == ordered.attempt && qemu.is_alive();
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(is_it) else {
-            return self.order_ended(site, vm, Ok(()));
+            return self.finish_operation(site, vm, Ok(()));
         };
         let failed = |code: Code, reason, text| Err(code.error(reason, text));
-        let ended = match ordered.order {
+        let ended = match ordered.command {
             _ if is_refused => failed(
                 Code::FailedPrecondition,
                 "AGENT_SILENT",
                 "the agent of its guest does not answer",
             ),
-            Order::Stop { .. } => failed(
+            LifecycleCommand::Stop { .. } => failed(
                 Code::DeadlineExceeded,
-                GUEST_STAYS_ON,
+                GUEST_DID_NOT_POWER_OFF,
                 "the guest did not power off in time",
             ),
             _ if fails || qemu.monitor_is_silent => failed(Code::Internal, "QEMU_FAILED", "QEMU does not answer"),
             ref order => {
-                if matches!(order, Order::Reboot | Order::Reset) {
+                if matches!(order, LifecycleCommand::Reboot | LifecycleCommand::Reset) {
                     qemu.booted_ms = now_ms;
                 }
-                match self.hold(site, vm, ordered.attempt, *order != Order::Pause) {
+                match self.pause_or_resume(site, vm, ordered.attempt, *order != LifecycleCommand::Pause) {
                     true => Ok(()),
                     false => failed(Code::FailedPrecondition, "NOT_POSSIBLE_NOW", "it is frozen"),
                 }
             }
         };
-        self.order_ended(site, vm, ended);
+        self.finish_operation(site, vm, ended);
     }
 
     /// The guest powers off, and then its process exits. A stopped process does so later.
-    pub fn powers_off(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
+    pub fn advance_power_off(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
         let Some(qemu) = self.sites[site]
             .qemus
             .get_mut(&vm)
@@ -310,26 +330,33 @@ impl World {
         else {
             return;
         };
-        let takes = self.setup.delays.act;
+        let duration_ms = self.setup.delays.action;
         match qemu.run {
-            Run::Running if !qemu.stopped => {
-                qemu.run = Run::Shutdown;
+            SimRunState::Running if !qemu.stopped => {
+                qemu.run = SimRunState::Shutdown;
                 let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
-                self.fact(|| format!("{vm_name} powers off on {name}"));
-                let takes = 200 + self.rng.within(takes);
-                self.after(takes, Event::PowersOff { site, vm, attempt });
+                self.log_fact(|| format!("{vm_name} powers off on {name}"));
+                let duration_ms = 200 + self.rng.in_range(duration_ms);
+                self.schedule_in(duration_ms, SimEvent::PowersOff { site, vm, attempt });
             }
-            Run::Shutdown if !qemu.stopped => {
-                let is_asked = self
-                    .entry(site, vm)
-                    .is_some_and(|entry| matches!(entry.doing, Some((Doing::Order(_) | Doing::Leave, _))));
-                let how = if is_asked { Exit::Stopped } else { Exit::GuestPoweredOff };
+            SimRunState::Shutdown if !qemu.stopped => {
+                let is_asked = self.entry(site, vm).is_some_and(|entry| {
+                    matches!(
+                        entry.activity,
+                        Some((MachineActivity::Command(_) | MachineActivity::StopForShutdown, _))
+                    )
+                });
+                let how = if is_asked {
+                    QemuExit::Stopped
+                } else {
+                    QemuExit::GuestPoweredOff
+                };
                 self.kill_qemu(site, vm, how);
-                self.order_ended(site, vm, Ok(()));
+                self.finish_operation(site, vm, Ok(()));
             }
-            Run::Gone(_) | Run::Prelaunch => {}
-            _ => return self.after(STOPPED_AGAIN_MS, Event::PowersOff { site, vm, attempt }),
+            SimRunState::Gone(_) | SimRunState::Prelaunch => {}
+            _ => return self.schedule_in(POWER_OFF_RETRY_INTERVAL_MS, SimEvent::PowersOff { site, vm, attempt }),
         }
-        self.look_soon(site, 2);
+        self.schedule_reconcile(site, 2);
     }
 }

@@ -5,19 +5,19 @@ mod replicas;
 
 use plasmavmc_types::{AgentPolicy, HaPolicy, Timings, TimingsFields};
 
-use crate::breaks::{Break, Breaks};
+use crate::breaks::{Break, BreakSet};
 use crate::rng::Rng;
-use crate::setup::{Delays, Disks, HostSetup, Setup, VmSetup};
-use crate::world::outside::Outside;
-use faults::Faults;
+use crate::setup::{Delays, DiskSetup, HostSetup, SimSetup, VmSetup};
+use crate::world::external::ExternalEvent;
+use faults::FaultGenerator;
 
 const FAULTS_FROM_MS: u64 = 8000;
 const HEAL_AT_MS: u64 = 70_000;
-const REST_WITHIN_MS: u64 = 120_000;
+const CONVERGE_TIMEOUT_MS: u64 = 120_000;
 
 /// The kind of simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Profile {
+pub enum FaultProfile {
     /// All kinds of events.
     Mixed,
     /// VMs without disks, so that only the leases protect them; the network and the servers fail.
@@ -25,11 +25,11 @@ pub enum Profile {
     /// Whole hosts are paused; only the locks of the disks protect the VMs.
     Pauses,
     /// Only the switch fails: no host may be fenced.
-    Gaps,
+    SwitchOutages,
     /// A machine with a copy of a host's disk starts.
     Clone,
     /// HA is switched off and on while hosts fail and return.
-    Toggles,
+    HaToggles,
     /// Guests power off and crash, and clients make calls.
     Calls,
     /// VMs with replicated disks; hosts, disks and the network fail.
@@ -38,144 +38,156 @@ pub enum Profile {
     SingleFailure,
 }
 
-impl Profile {
-    pub fn of(seed: u64, broken: Option<Break>) -> Self {
-        let usual = match seed % 10 {
-            0 | 1 => Profile::Mixed,
-            2 => Profile::Calls,
-            3..=5 => Profile::Net,
-            6 => Profile::Pauses,
-            7 => Profile::Gaps,
-            8 => Profile::Toggles,
-            _ if seed % 20 == 9 => Profile::Clone,
-            _ => Profile::Calls,
+impl FaultProfile {
+    pub fn for_seed(seed: u64, broken: Option<Break>) -> Self {
+        let default_profile = match seed % 10 {
+            0 | 1 => FaultProfile::Mixed,
+            2 => FaultProfile::Calls,
+            3..=5 => FaultProfile::Net,
+            6 => FaultProfile::Pauses,
+            7 => FaultProfile::SwitchOutages,
+            8 => FaultProfile::HaToggles,
+            _ if seed % 20 == 9 => FaultProfile::Clone,
+            _ => FaultProfile::Calls,
         };
         let replicas = if seed.is_multiple_of(7) {
-            Profile::SingleFailure
+            FaultProfile::SingleFailure
         } else {
-            Profile::Replicas
+            FaultProfile::Replicas
         };
         match broken {
             None if seed / 40 % 2 == 1 => replicas,
-            None => usual,
-            Some(broken) if broken.is_of_replicas() => replicas,
-            Some(Break::FenceAfterGap | Break::FenceWithoutQuorum) => Profile::Gaps,
-            Some(Break::SecondInstanceEarly | Break::StrangerAfterFence | Break::ClaimWithoutAttempt) => Profile::Clone,
-            Some(Break::LeaseWithdrawn | Break::LeasedBeforeHeld) => Profile::Toggles,
-            Some(Break::PowerOffMeansGone | Break::LeftAloneIsGone | Break::PauseForgotten) => Profile::Calls,
-            Some(Break::GuardSleepsToo | Break::GuardHeldUp) => Profile::Net,
-            Some(_) if usual == Profile::Gaps || usual == Profile::Pauses => Profile::Net,
-            Some(_) => usual,
+            None => default_profile,
+            Some(broken) if broken.affects_replicas() => replicas,
+            Some(Break::FenceAfterGap | Break::FenceWithoutQuorum) => FaultProfile::SwitchOutages,
+            Some(Break::SecondInstanceEarly | Break::StrangerAfterFence | Break::ClaimWithoutAttempt) => {
+                FaultProfile::Clone
+            }
+            Some(Break::LeaseWithdrawn | Break::LeasedBeforeHeld) => FaultProfile::HaToggles,
+            Some(Break::PowerOffMeansGone | Break::LeftAloneIsGone | Break::PauseForgotten) => FaultProfile::Calls,
+            Some(Break::GuardSleepsToo | Break::GuardHeldUp) => FaultProfile::Net,
+            Some(_) if default_profile == FaultProfile::SwitchOutages || default_profile == FaultProfile::Pauses => {
+                FaultProfile::Net
+            }
+            Some(_) => default_profile,
         }
     }
 }
 
 /// Whether no host and no server fails in this simulation: then no host may be fenced.
-pub fn all_are_well(broken: Option<Break>, seed: u64) -> bool {
-    Profile::of(seed, broken) == Profile::Gaps
+pub fn hosts_stay_healthy(broken: Option<Break>, seed: u64) -> bool {
+    FaultProfile::for_seed(seed, broken) == FaultProfile::SwitchOutages
 }
 
 /// The cluster of a seed, and its external events.
-pub fn setup_of(seed: u64, broken: Option<Break>) -> (Setup, Vec<(u64, Outside)>) {
-    let profile = Profile::of(seed, broken);
+pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, ExternalEvent)>) {
+    let profile = FaultProfile::for_seed(seed, broken);
     let mut rng = Rng::new(seed ^ 0x5eed);
-    let mut setup = Setup {
+    let mut setup = SimSetup {
         seed,
         hosts: hosts(profile, &mut rng),
         vms: vms(profile, &mut rng),
         timings: timings(profile, &mut rng),
         delays: delays(profile, broken, &mut rng),
-        breaks: broken.map(Breaks::of).unwrap_or_default(),
+        breaks: broken.map(BreakSet::with_companions).unwrap_or_default(),
         heal_at_ms: HEAL_AT_MS,
-        rest_within_ms: REST_WITHIN_MS,
+        converge_timeout_ms: CONVERGE_TIMEOUT_MS,
         interrupt_percent: 0,
         guests_idle_from_ms: u64::MAX,
         guards_hang: false,
     };
-    if profile == Profile::Replicas {
+    if profile == FaultProfile::Replicas {
         setup.interrupt_percent = [0, 1, 3, 6][rng.index(4)];
-        setup.guests_idle_from_ms = rng.within((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
+        setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
         setup.guards_hang = rng.percent(10);
     }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
-        vm.created_ms = rng.within((1500, 6000));
-        events.push((vm.created_ms, Outside::Create(index as u64 + 1)));
+        vm.created_ms = rng.in_range((1500, 6000));
+        events.push((vm.created_ms, ExternalEvent::Create(index as u64 + 1)));
     }
-    let mut faults = Faults {
+    let mut faults = FaultGenerator {
         rng: &mut rng,
         setup: &setup,
         profile,
         events: &mut events,
     };
-    if profile == Profile::SingleFailure {
+    if profile == FaultProfile::SingleFailure {
         faults.single_failure(HEAL_AT_MS / 2);
     } else {
         add_faults(&mut faults);
         add_independent(&setup, profile, broken, &mut events);
     }
-    events.push((HEAL_AT_MS, Outside::Heal));
+    events.push((HEAL_AT_MS, ExternalEvent::Heal));
     (setup, events)
 }
 
-fn add_faults(faults: &mut Faults<'_>) {
+fn add_faults(faults: &mut FaultGenerator<'_>) {
     let profile = faults.profile;
-    let count = if profile == Profile::Gaps {
+    let count = if profile == FaultProfile::SwitchOutages {
         3
     } else {
-        faults.rng.within((2, 9))
+        faults.rng.in_range((2, 9))
     };
     for number in 0..count {
         // With gaps between them: two outages in direct succession look like one in which some host was heard.
         let at_ms = match profile {
-            Profile::Gaps => FAULTS_FROM_MS + number * 20_000 + faults.rng.within((0, 5000)),
-            _ => faults.rng.within((FAULTS_FROM_MS, HEAL_AT_MS - 6000)),
+            FaultProfile::SwitchOutages => FAULTS_FROM_MS + number * 20_000 + faults.rng.in_range((0, 5000)),
+            _ => faults.rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS - 6000)),
         };
         faults.add(at_ms);
     }
     let changes = if faults.rng.percent(40) {
-        faults.rng.within((1, 4))
+        faults.rng.in_range((1, 4))
     } else {
         0
     };
     for _ in 0..changes {
-        let at_ms = faults.rng.within((FAULTS_FROM_MS - 3000, HEAL_AT_MS - 2000));
+        let at_ms = faults.rng.in_range((FAULTS_FROM_MS - 3000, HEAL_AT_MS - 2000));
         faults.change_timings(at_ms);
     }
     let calls = match profile {
-        Profile::Gaps => 0,
-        Profile::Calls => 40,
+        FaultProfile::SwitchOutages => 0,
+        FaultProfile::Calls => 40,
         _ => 3,
     };
-    for _ in 0..faults.rng.within((0, calls)) {
-        let at_ms = faults.rng.within((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 2000));
-        faults.call(at_ms);
+    for _ in 0..faults.rng.in_range((0, calls)) {
+        let at_ms = faults.rng.in_range((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 2000));
+        faults.add_call(at_ms);
     }
 }
 
 /// Adds the events that have random choices of their own, so that the other events of a seed stay the same.
-fn add_independent(setup: &Setup, profile: Profile, broken: Option<Break>, events: &mut Vec<(u64, Outside)>) {
+fn add_independent(
+    setup: &SimSetup,
+    profile: FaultProfile,
+    broken: Option<Break>,
+    events: &mut Vec<(u64, ExternalEvent)>,
+) {
     let seed = setup.seed;
-    if is_set_back(seed, profile, broken) {
-        set_back(&mut Rng::new(seed ^ 0xd15c), setup, events);
+    if has_rollback(seed, profile, broken) {
+        add_rollback(&mut Rng::new(seed ^ 0xd15c), setup, events);
     }
     if broken.is_none_or(|broken| matches!(broken, Break::GuardSleepsToo | Break::GuardHeldUp)) {
-        events.extend(faults::of_guards(setup, profile));
+        events.extend(faults::guard_faults(setup, profile));
     }
-    if profile != Profile::Gaps && broken.map_or(!seed.is_multiple_of(3), Break::is_of_migrations) {
-        let mut faults = Faults {
+    if profile != FaultProfile::SwitchOutages && broken.map_or(!seed.is_multiple_of(3), Break::affects_migrations) {
+        let mut faults = FaultGenerator {
             rng: &mut Rng::new(seed ^ 0x1171),
             setup,
             profile,
             events,
         };
-        faults.migrations((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 1));
+        faults.add_migrations((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 1));
     }
 }
 
 /// Whether a disk is set back in this simulation. This does not change any other random choice.
-fn is_set_back(seed: u64, profile: Profile, broken: Option<Break>) -> bool {
-    let may_fail = !matches!(profile, Profile::Gaps | Profile::Pauses | Profile::Clone);
+fn has_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool {
+    let may_fail = !matches!(
+        profile,
+        FaultProfile::SwitchOutages | FaultProfile::Pauses | FaultProfile::Clone
+    );
     match broken {
         None => may_fail && seed % 8 == 3,
         Some(broken) => broken == Break::SetBackVotes,
@@ -184,30 +196,33 @@ fn is_set_back(seed: u64, profile: Profile, broken: Option<Break>) -> bool {
 
 /// Copies the disk of one member, and turns another off for a while. When that one returns, the first is set back to
 /// its copy, and the third is turned off.
-fn set_back(rng: &mut Rng, setup: &Setup, events: &mut Vec<(u64, Outside)>) {
+fn add_rollback(rng: &mut Rng, setup: &SimSetup, events: &mut Vec<(u64, ExternalEvent)>) {
     let voters = setup.hosts.iter().filter(|host| host.voter).count();
     let set_back = rng.index(voters);
     let (away, has_all) = ((set_back + 1) % voters, (set_back + 2) % voters);
-    let copied = rng.within((FAULTS_FROM_MS, 25_000));
-    let leaves = copied + rng.within((3000, 10_000));
-    let returns = leaves + rng.within((2000, 15_000));
+    let copied = rng.in_range((FAULTS_FROM_MS, 25_000));
+    let leaves = copied + rng.in_range((3000, 10_000));
+    let returns = leaves + rng.in_range((2000, 15_000));
     events.extend([
-        (copied, Outside::CopyDisk(set_back)),
-        (leaves, Outside::PowerOff(away)),
-        (returns, Outside::PowerOff(has_all)),
-        (returns, Outside::SetBack(set_back)),
-        (returns + 100, Outside::PowerOn(away, 500)),
-        (returns + rng.within((4000, 15_000)), Outside::PowerOn(has_all, 500)),
+        (copied, ExternalEvent::CopyDisk(set_back)),
+        (leaves, ExternalEvent::PowerOff(away)),
+        (returns, ExternalEvent::PowerOff(has_all)),
+        (returns, ExternalEvent::RollBackDisk(set_back)),
+        (returns + 100, ExternalEvent::PowerOn(away, 500)),
+        (
+            returns + rng.in_range((4000, 15_000)),
+            ExternalEvent::PowerOn(has_all, 500),
+        ),
     ]);
 }
 
-fn hosts(profile: Profile, rng: &mut Rng) -> Vec<HostSetup> {
-    let count = rng.within((3, 5));
+fn hosts(profile: FaultProfile, rng: &mut Rng) -> Vec<HostSetup> {
+    let count = rng.in_range((3, 5));
     let with_witness = rng.percent(25) || count == 4;
     let mut hosts: Vec<HostSetup> = (1..=count)
         .map(|number| HostSetup {
-            rate_ppm: rng.within((950_000, 1_050_000)),
-            wall_skew_ms: rng.within((0, 3000)),
+            rate_ppm: rng.in_range((950_000, 1_050_000)),
+            wall_skew_ms: rng.in_range((0, 3000)),
             ..HostSetup::new(&format!("h{number}"))
         })
         .collect();
@@ -215,7 +230,7 @@ fn hosts(profile: Profile, rng: &mut Rng) -> Vec<HostSetup> {
         last.witness = true;
         last.name = "witness".to_owned();
     }
-    if profile == Profile::Clone {
+    if profile == FaultProfile::Clone {
         let clone = HostSetup {
             clone_of: Some(0),
             voter: false,
@@ -226,27 +241,33 @@ fn hosts(profile: Profile, rng: &mut Rng) -> Vec<HostSetup> {
     hosts
 }
 
-fn vms(profile: Profile, rng: &mut Rng) -> Vec<VmSetup> {
-    let count = rng.within((1, if profile == Profile::Replicas { 2 } else { 5 }));
+fn vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
+    let count = rng.in_range((1, if profile == FaultProfile::Replicas { 2 } else { 5 }));
     (0..count)
         .map(|number| {
             let mut vm = VmSetup::new(&format!("vm{}", number + 1));
             vm.disks = match profile {
-                Profile::Net | Profile::Clone | Profile::Toggles => Disks::None,
-                Profile::Pauses => Disks::Shared,
-                Profile::Replicas | Profile::SingleFailure => Disks::Replicated,
+                FaultProfile::Net | FaultProfile::Clone | FaultProfile::HaToggles => DiskSetup::None,
+                FaultProfile::Pauses => DiskSetup::Shared,
+                FaultProfile::Replicas | FaultProfile::SingleFailure => DiskSetup::Replicated,
                 _ => *rng
-                    .pick(&[Disks::None, Disks::Shared, Disks::None, Disks::Local, Disks::Replicated])
-                    .unwrap_or(&Disks::None),
+                    .pick(&[
+                        DiskSetup::None,
+                        DiskSetup::Shared,
+                        DiskSetup::None,
+                        DiskSetup::Local,
+                        DiskSetup::Replicated,
+                    ])
+                    .unwrap_or(&DiskSetup::None),
             };
-            vm.memory_mb = rng.within((256, 1500));
-            if matches!(profile, Profile::Mixed | Profile::Calls) {
+            vm.memory_mb = rng.in_range((256, 1500));
+            if matches!(profile, FaultProfile::Mixed | FaultProfile::Calls) {
                 vm.agent = *rng
                     .pick(&[AgentPolicy::None, AgentPolicy::Optional, AgentPolicy::Required])
                     .unwrap_or(&AgentPolicy::None);
             }
-            vm.priority = u8::try_from(rng.within((50, 150))).unwrap_or(100);
-            if matches!(profile, Profile::Mixed | Profile::Calls | Profile::Clone) && rng.percent(15) {
+            vm.priority = u8::try_from(rng.in_range((50, 150))).unwrap_or(100);
+            if matches!(profile, FaultProfile::Mixed | FaultProfile::Calls | FaultProfile::Clone) && rng.percent(15) {
                 vm.ha = HaPolicy::Off;
             }
             vm
@@ -254,10 +275,10 @@ fn vms(profile: Profile, rng: &mut Rng) -> Vec<VmSetup> {
         .collect()
 }
 
-fn timings(profile: Profile, rng: &mut Rng) -> Timings {
+fn timings(profile: FaultProfile, rng: &mut Rng) -> Timings {
     let mut fields: TimingsFields = *Timings::default();
     // The smallest allowed margin, which just covers the largest allowed difference between clocks.
-    if profile != Profile::Gaps && rng.percent(30) {
+    if profile != FaultProfile::SwitchOutages && rng.percent(30) {
         fields.failover_after_ms = 5000;
     }
     if rng.percent(15) {
@@ -266,7 +287,7 @@ fn timings(profile: Profile, rng: &mut Rng) -> Timings {
     Timings::new(fields).unwrap_or_default()
 }
 
-fn delays(profile: Profile, broken: Option<Break>, rng: &mut Rng) -> Delays {
+fn delays(profile: FaultProfile, broken: Option<Break>, rng: &mut Rng) -> Delays {
     let mut delays = Delays::random();
     match rng.below(4) {
         0 => (delays.late_percent, delays.late) = (12, (200, 4500)),
@@ -279,11 +300,11 @@ fn delays(profile: Profile, broken: Option<Break>, rng: &mut Rng) -> Delays {
         (delays.late_percent, delays.late) = (30, (200, 12_000));
     }
     match profile {
-        Profile::Replicas => delays.fail_percent = 2,
-        Profile::Gaps | Profile::SingleFailure => {
+        FaultProfile::Replicas => delays.fail_percent = 2,
+        FaultProfile::SwitchOutages | FaultProfile::SingleFailure => {
             (delays.late_percent, delays.loss_percent, delays.commit) = (0, 0, (2, 30))
         }
-        Profile::Calls => delays.fail_percent = 10,
+        FaultProfile::Calls => delays.fail_percent = 10,
         _ => {}
     }
     delays

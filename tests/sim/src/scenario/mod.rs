@@ -11,63 +11,63 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use crate::log::{Level, Line};
-use crate::world::{Event, World};
+use crate::log::{LogLevel, LogLine};
+use crate::world::{SimEvent, World};
 
-pub use parse::{Expected, Scenario, Unreadable, parse};
+pub use parse::{ExpectedLine, Scenario, ScenarioParseError, parse};
 
 /// The tolerance around each time when a log is written into a file.
 const SLACK_MS: u64 = 300;
 
 /// The result of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Played {
-    pub log: Vec<Line>,
+pub struct ScenarioResult {
+    pub log: Vec<LogLine>,
     /// The first difference; `None` if everything is as expected.
     pub problem: Option<String>,
 }
 
-pub fn play(scenario: &Scenario) -> Played {
-    let mut world = World::new(scenario.setup.clone(), Some(Level::Fact));
+pub fn run(scenario: &Scenario) -> ScenarioResult {
+    let mut world = World::new(scenario.setup.clone(), Some(LogLevel::Fact));
     for (at_ms, what) in &scenario.events {
-        world.at(*at_ms, Event::Outside(what.clone()));
+        world.schedule_at(*at_ms, SimEvent::External(what.clone()));
     }
     world.run_until(scenario.end_ms);
-    let ends = ends(&world);
+    let ends = final_states(&world);
     for text in ends {
-        world.fact(|| text);
+        world.log_fact(|| text);
     }
-    let log: Vec<Line> = world
+    let log: Vec<LogLine> = world
         .log
         .facts()
         .filter(|line| line.at_ms >= scenario.from_ms)
         .cloned()
         .collect();
     let violation = world
-        .check
+        .checker
         .violations
         .first()
         .map(|it| format!("{}: {}", it.rule, it.text));
-    let problem = violation.or_else(|| difference(&log, &scenario.expected));
-    Played { log, problem }
+    let problem = violation.or_else(|| first_difference(&log, &scenario.expected));
+    ScenarioResult { log, problem }
 }
 
 /// The place of each VM at the end.
-fn ends(world: &World) -> Vec<String> {
+fn final_states(world: &World) -> Vec<String> {
     let count = world.setup.vms.len() as u64;
     let ids = (1..=count).map(crate::ids::vm);
-    let told = ids.map(|vm| {
+    let lines = ids.map(|vm| {
         let at: Vec<&str> = world
             .sites
             .iter()
-            .filter(|site| site.executes(vm))
+            .filter(|site| site.is_executing(vm))
             .map(|site| site.name.as_str())
             .collect();
         let held: Vec<String> = world
             .sites
             .iter()
-            .filter(|site| site.powered && !site.executes(vm))
-            .filter_map(|site| Some(format!("{} on {}", how(site.living(vm)?), site.name)))
+            .filter(|site| site.powered && !site.is_executing(vm))
+            .filter_map(|site| Some(format!("{} on {}", state_label(site.live_qemu(vm)?), site.name)))
             .collect();
         let executes = if at.is_empty() {
             "nowhere".to_owned()
@@ -81,51 +81,60 @@ fn ends(world: &World) -> Vec<String> {
         };
         format!("end: {} executes {executes}{held}", world.vm_name(vm))
     });
-    told.collect()
+    lines.collect()
 }
 
-fn how(qemu: &crate::world::host::Qemu) -> &'static str {
-    use crate::world::host::Run;
+fn state_label(qemu: &crate::world::host::SimQemu) -> &'static str {
+    use crate::world::host::SimRunState;
     match qemu.run {
         _ if qemu.stopped || qemu.freeze_mark => "frozen",
-        Run::Prelaunch => "prepared",
-        Run::Incoming { .. } => "incoming",
-        Run::Sent => "sent",
-        Run::Paused(_) => "paused",
-        Run::Shutdown => "powered off",
-        Run::Running => "held still",
-        Run::Gone(_) => "gone",
+        SimRunState::Prelaunch => "prepared",
+        SimRunState::Incoming { .. } => "incoming",
+        SimRunState::PostMigrate => "sent",
+        SimRunState::Paused(_) => "paused",
+        SimRunState::Shutdown => "powered off",
+        SimRunState::Running => "held still",
+        SimRunState::Gone(_) => "gone",
     }
 }
 
-fn difference(log: &[Line], expected: &[Expected]) -> Option<String> {
+fn first_difference(log: &[LogLine], expected: &[ExpectedLine]) -> Option<String> {
     for (index, line) in log.iter().enumerate() {
-        let Some(wanted) = expected.get(index) else {
-            return Some(format!("unexpected: {}", told(line)));
+        let Some(expected_line) = expected.get(index) else {
+            return Some(format!("unexpected: {}", format_line(line)));
         };
-        let in_time = (wanted.from_ms..=wanted.to_ms).contains(&line.at_ms);
-        if wanted.text != line.text || !in_time {
-            return Some(format!("expected: {}\n     found: {}", wanted_told(wanted), told(line)));
+        let in_time = (expected_line.from_ms..=expected_line.to_ms).contains(&line.at_ms);
+        if expected_line.text != line.text || !in_time {
+            return Some(format!(
+                "expected: {}\n     found: {}",
+                format_expected(expected_line),
+                format_line(line)
+            ));
         }
     }
     let missing = expected.get(log.len())?;
-    Some(format!("missing: {}", wanted_told(missing)))
+    Some(format!("missing: {}", format_expected(missing)))
 }
 
 fn seconds(ms: u64) -> String {
     format!("{}.{:03}", ms / 1000, ms % 1000)
 }
 
-fn told(line: &Line) -> String {
+fn format_line(line: &LogLine) -> String {
     format!("{:>8}  {}", seconds(line.at_ms), line.text)
 }
 
-fn wanted_told(wanted: &Expected) -> String {
-    format!("{}-{}  {}", seconds(wanted.from_ms), seconds(wanted.to_ms), wanted.text)
+fn format_expected(expected_line: &ExpectedLine) -> String {
+    format!(
+        "{}-{}  {}",
+        seconds(expected_line.from_ms),
+        seconds(expected_line.to_ms),
+        expected_line.text
+    )
 }
 
 /// The log in the format of a scenario file.
-pub fn as_expected(scenario: &Scenario, log: &[Line]) -> String {
+pub fn render_with_log(scenario: &Scenario, log: &[LogLine]) -> String {
     let mut text = scenario.head.trim_end().to_owned();
     if !text.lines().any(|line| line.trim() == "expect") {
         text.push_str("\n\nexpect");
@@ -163,15 +172,15 @@ pub fn files(path: &Path) -> Vec<PathBuf> {
 }
 
 #[derive(Serialize)]
-struct Summary {
+struct ScenarioSummary {
     passed: u64,
     failed: u64,
 }
 
-pub fn play_all(paths: &[PathBuf], shows_log: bool, writes: bool) -> bool {
-    let mut summary = Summary { passed: 0, failed: 0 };
+pub fn run_all(paths: &[PathBuf], shows_log: bool, writes: bool) -> bool {
+    let mut summary = ScenarioSummary { passed: 0, failed: 0 };
     for file in paths.iter().flat_map(|path| files(path)) {
-        match play_file(&file, shows_log, writes) {
+        match run_file(&file, shows_log, writes) {
             Ok(()) => summary.passed += 1,
             Err(problem) => {
                 summary.failed += 1;
@@ -185,30 +194,30 @@ pub fn play_all(paths: &[PathBuf], shows_log: bool, writes: bool) -> bool {
     summary.failed == 0 && summary.passed > 0
 }
 
-fn play_file(file: &Path, shows_log: bool, writes: bool) -> Result<(), String> {
+fn run_file(file: &Path, shows_log: bool, writes: bool) -> Result<(), String> {
     let text = std::fs::read_to_string(file).map_err(|error| format!("it cannot be read: {error}"))?;
     let scenario = parse(&text).map_err(|problem| problem.to_string())?;
-    let played = play(&scenario);
+    let result = run(&scenario);
     if shows_log {
         println!("{}", file.display());
-        played.log.iter().for_each(|line| println!("{}", told(line)));
+        result.log.iter().for_each(|line| println!("{}", format_line(line)));
     }
     if writes {
-        let violated = played.log.iter().find(|line| line.text.starts_with("VIOLATION"));
+        let violated = result.log.iter().find(|line| line.text.starts_with("VIOLATION"));
         if let Some(line) = violated {
-            return Err(told(line));
+            return Err(format_line(line));
         }
-        let text = as_expected(&scenario, &played.log);
+        let text = render_with_log(&scenario, &result.log);
         return std::fs::write(file, text).map_err(|error| format!("it cannot be written: {error}"));
     }
-    match played.problem {
+    match result.problem {
         None => Ok(()),
         Some(problem) => {
             let mut text = format!("{problem}\n  the log, next to what was expected:\n");
-            for index in 0..played.log.len().max(scenario.expected.len()) {
-                let found = played.log.get(index).map_or(String::new(), told);
-                let wanted = scenario.expected.get(index).map_or(String::new(), wanted_told);
-                let _ = writeln!(text, "  {found:<80} | {wanted}");
+            for index in 0..result.log.len().max(scenario.expected.len()) {
+                let found = result.log.get(index).map_or(String::new(), format_line);
+                let expected_line = scenario.expected.get(index).map_or(String::new(), format_expected);
+                let _ = writeln!(text, "  {found:<80} | {expected_line}");
             }
             Err(text)
         }

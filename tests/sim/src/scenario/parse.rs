@@ -1,22 +1,24 @@
 //! Parses scenarios. `tests/scenarios/README.md` describes the format.
 
-use plasmavmc_types::{AgentPolicy, HaPolicy, HostMode, Leaving, OperationKind, RestartPolicy, Timings, TimingsFields};
+use plasmavmc_types::{
+    AgentPolicy, DeparturePolicy, HaPolicy, HostMode, OperationKind, RestartPolicy, Timings, TimingsFields,
+};
 
-use crate::setup::{Delays, Disks, HostSetup, Setup, VmSetup};
-use crate::world::outside::Outside;
+use crate::setup::{Delays, DiskSetup, HostSetup, SimSetup, VmSetup};
+use crate::world::external::ExternalEvent;
 use crate::world::replicas::StorageFault;
 
 /// A line that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}")]
-pub struct Unreadable {
+pub struct ScenarioParseError {
     pub line: usize,
     pub problem: String,
 }
 
 /// The next expected entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedLine {
     pub from_ms: u64,
     pub to_ms: u64,
     pub text: String,
@@ -24,46 +26,48 @@ pub struct Expected {
 
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    pub setup: Setup,
-    pub events: Vec<(u64, Outside)>,
+    pub setup: SimSetup,
+    pub events: Vec<(u64, ExternalEvent)>,
     /// The log before this time is not compared.
     pub from_ms: u64,
     pub end_ms: u64,
-    pub expected: Vec<Expected>,
+    pub expected: Vec<ExpectedLine>,
     /// The text up to the line after which the log starts. It is kept when a log is written.
     pub head: String,
 }
 
-type Said<T> = Result<T, String>;
+type ParseResult<T> = Result<T, String>;
 
-pub fn parse(text: &str) -> Result<Scenario, Unreadable> {
-    let mut reading = Reading::default();
+pub fn parse(text: &str) -> Result<Scenario, ScenarioParseError> {
+    let mut parser = ScenarioParser::default();
     for (index, line) in text.lines().enumerate() {
-        let told = reading.line(line);
-        told.map_err(|problem| Unreadable {
+        let result = parser.parse_line(line);
+        result.map_err(|problem| ScenarioParseError {
             line: index + 1,
             problem,
         })?;
     }
-    reading.finish().map_err(|problem| Unreadable { line: 0, problem })
+    parser
+        .finish()
+        .map_err(|problem| ScenarioParseError { line: 0, problem })
 }
 
 #[derive(Debug)]
-struct Reading {
+struct ScenarioParser {
     hosts: Vec<HostSetup>,
     vms: Vec<VmSetup>,
     timings: Timings,
     delays: Delays,
     seed: u64,
-    events: Vec<(u64, Outside)>,
+    events: Vec<(u64, ExternalEvent)>,
     from_ms: Option<u64>,
     end_ms: u64,
-    expected: Vec<Expected>,
-    expects: bool,
+    expected: Vec<ExpectedLine>,
+    in_expect_section: bool,
     head: String,
 }
 
-impl Default for Reading {
+impl Default for ScenarioParser {
     fn default() -> Self {
         Self {
             hosts: Vec::new(),
@@ -75,15 +79,15 @@ impl Default for Reading {
             from_ms: None,
             end_ms: 30_000,
             expected: Vec::new(),
-            expects: false,
+            in_expect_section: false,
             head: String::new(),
         }
     }
 }
 
-impl Reading {
-    fn line(&mut self, line: &str) -> Said<()> {
-        if !self.expects {
+impl ScenarioParser {
+    fn parse_line(&mut self, line: &str) -> ParseResult<()> {
+        if !self.in_expect_section {
             self.head.push_str(line);
             self.head.push('\n');
         }
@@ -91,8 +95,8 @@ impl Reading {
         let Some((first, rest)) = words.split_first() else {
             return Ok(());
         };
-        if self.expects {
-            return self.expect(line);
+        if self.in_expect_section {
+            return self.parse_expected(line);
         }
         match *first {
             "hosts" => self.hosts.extend(rest.iter().map(|name| HostSetup::new(name))),
@@ -128,17 +132,17 @@ impl Reading {
                 let (at_ms, what) = (time(at)?, self.command(command)?);
                 self.events.push((at_ms, what));
             }
-            "expect" => self.expects = true,
+            "expect" => self.in_expect_section = true,
             other => return Err(format!("{other} is no word of a scenario")),
         }
         Ok(())
     }
 
-    fn expect(&mut self, line: &str) -> Said<()> {
+    fn parse_expected(&mut self, line: &str) -> ParseResult<()> {
         let line = line.trim();
         let (when, text) = line.split_once(' ').ok_or("TIME-TIME TEXT")?;
         let (from, to) = when.split_once('-').unwrap_or((when, when));
-        self.expected.push(Expected {
+        self.expected.push(ExpectedLine {
             from_ms: time(from)?,
             to_ms: time(to)?,
             text: text.trim().to_owned(),
@@ -146,19 +150,19 @@ impl Reading {
         Ok(())
     }
 
-    fn host(&self, name: &str) -> Said<usize> {
+    fn host(&self, name: &str) -> ParseResult<usize> {
         let found = self.hosts.iter().position(|host| host.name == name);
         found.ok_or_else(|| format!("there is no host {name}"))
     }
 
-    fn vm(&self, name: &str) -> Said<u64> {
+    fn vm(&self, name: &str) -> ParseResult<u64> {
         let found = self.vms.iter().position(|vm| vm.name == name);
         found
             .map(|index| index as u64 + 1)
             .ok_or_else(|| format!("there is no VM {name}"))
     }
 
-    fn edit_host(&mut self, words: &[&str]) -> Said<()> {
+    fn edit_host(&mut self, words: &[&str]) -> ParseResult<()> {
         let (name, rest) = words.split_first().ok_or("host NAME KEY=VALUE")?;
         let index = self.host(name)?;
         for word in rest {
@@ -175,7 +179,7 @@ impl Reading {
         Ok(())
     }
 
-    fn add_vm(&mut self, words: &[&str]) -> Said<()> {
+    fn add_vm(&mut self, words: &[&str]) -> ParseResult<()> {
         let (name, rest) = words.split_first().ok_or("vm NAME KEY=VALUE")?;
         let mut vm = VmSetup::new(name);
         vm.created_ms = 2500;
@@ -189,11 +193,13 @@ impl Reading {
                 "ha" => vm.ha = ha(value)?,
                 "agent" => vm.agent = agent(value)?,
                 "on" => vm.only_on = value.split(',').map(str::to_owned).collect(),
-                "apart" => vm.apart_from = value.split(',').map(|name| self.vm(name)).collect::<Said<_>>()?,
-                "together" => vm.together_with = value.split(',').map(|name| self.vm(name)).collect::<Said<_>>()?,
+                "apart" => vm.apart_from = value.split(',').map(|name| self.vm(name)).collect::<ParseResult<_>>()?,
+                "together" => {
+                    vm.together_with = value.split(',').map(|name| self.vm(name)).collect::<ParseResult<_>>()?
+                }
                 "rather-on" => vm.prefer_on = value.split(',').map(str::to_owned).collect(),
                 "rather-apart" => {
-                    vm.prefer_apart_from = value.split(',').map(|name| self.vm(name)).collect::<Said<_>>()?;
+                    vm.prefer_apart_from = value.split(',').map(|name| self.vm(name)).collect::<ParseResult<_>>()?;
                 }
                 "after" => vm.after = Some(self.vm(value)?),
                 "restart" if value == "never" => vm.restart = RestartPolicy::Never,
@@ -209,13 +215,14 @@ impl Reading {
         let created_ms = vm.created_ms;
         self.vms.push(vm);
         if is_created {
-            self.events.push((created_ms, Outside::Create(self.vms.len() as u64)));
+            self.events
+                .push((created_ms, ExternalEvent::Create(self.vms.len() as u64)));
         }
         Ok(())
     }
 
     /// Timings that are not given keep their initial values.
-    fn timings(&self, words: &[&str]) -> Said<Timings> {
+    fn timings(&self, words: &[&str]) -> ParseResult<Timings> {
         let mut fields: TimingsFields = *self.timings;
         for word in words {
             let (key, value) = word.split_once('=').ok_or("KEY=VALUE")?;
@@ -229,93 +236,93 @@ impl Reading {
         Timings::new(fields).map_err(|invalid| invalid.to_string())
     }
 
-    fn command(&self, words: &[&str]) -> Said<Outside> {
+    fn command(&self, words: &[&str]) -> ParseResult<ExternalEvent> {
         let host = |name: &&str| self.host(name);
         let vm = |name: &&str| self.vm(name);
         let force = words.last() == Some(&"force");
         Ok(match words {
-            ["cut", name] => Outside::Cut(host(name)?),
-            ["join", name] => Outside::Join(host(name)?),
-            ["cut-one-way", from, to] => Outside::CutOneWay(host(from)?, host(to)?),
-            ["mend", from, to] => Outside::Mend(host(from)?, host(to)?),
-            ["cut-all"] => Outside::CutAll,
-            ["mend-all"] => Outside::MendAll,
-            ["power-off", name] => Outside::PowerOff(host(name)?),
-            ["power-on", name] => Outside::PowerOn(host(name)?, 2000),
-            ["power-on", name, after] => Outside::PowerOn(host(name)?, time(after)?),
-            ["kill-server", name] => Outside::KillServer(host(name)?),
-            ["start-server", name] => Outside::StartServer(host(name)?),
-            ["kill-guard", name] => Outside::KillGuard(host(name)?),
-            ["break-guard", name] => Outside::BreakGuard(host(name)?, true),
-            ["mend-guard", name] => Outside::BreakGuard(host(name)?, false),
-            ["hold-guard", name, time_of_it] => Outside::HoldGuard(host(name)?, time(time_of_it)?),
-            ["suspend", name] => Outside::Suspend(host(name)?),
-            ["wake", name] => Outside::Wake(host(name)?),
-            ["pause", name] if self.host(name).is_ok() => Outside::Pause(host(name)?),
-            ["resume", name] if self.host(name).is_ok() => Outside::Resume(host(name)?),
-            ["slow-store", name, by] => Outside::Slow(host(name)?, time(by)?),
-            ["lag", name, by] => Outside::Lag(host(name)?, time(by)?),
-            ["read-only", name] => Outside::ReadOnly(host(name)?, true),
-            ["writable", name] => Outside::ReadOnly(host(name)?, false),
-            ["lead", name] => Outside::Lead(host(name)?),
-            ["reseed", name] => Outside::Reseed(host(name)?),
-            ["copy-disk", name] => Outside::CopyDisk(host(name)?),
-            ["set-back", name] => Outside::SetBack(host(name)?),
-            ["take-out", name] => Outside::TakeOut(host(name)?),
-            ["drain", name] => Outside::Mode(host(name)?, HostMode::Draining),
-            ["drain", name, "live"] => Outside::DrainLive(host(name)?),
-            ["depart", name, "live"] => Outside::DepartLive(host(name)?),
-            ["maintenance", name] => Outside::Mode(host(name)?, HostMode::Maintenance),
-            ["active", name] => Outside::Mode(host(name)?, HostMode::Active),
-            ["depart", name] => Outside::Depart(host(name)?, Leaving::Move),
-            ["depart", name, "stay"] => Outside::Depart(host(name)?, Leaving::Stay),
-            ["create", name] => Outside::Create(vm(name)?),
-            ["start", name] => Outside::Ask(vm(name)?, OperationKind::Start),
-            ["stop", name, ..] => Outside::Ask(vm(name)?, OperationKind::Stop { force }),
-            ["reboot", name] => Outside::Ask(vm(name)?, OperationKind::Reboot),
-            ["reset", name] => Outside::Ask(vm(name)?, OperationKind::Reset),
-            ["restart", name, ..] => Outside::Ask(vm(name)?, OperationKind::Restart { force }),
-            ["pause", name] => Outside::Ask(vm(name)?, OperationKind::Pause),
-            ["resume", name] => Outside::Ask(vm(name)?, OperationKind::Resume),
-            ["delete", name, ..] => Outside::Delete(vm(name)?, force),
-            ["ha", name, policy] => Outside::Ha(vm(name)?, ha(policy)?),
-            ["guest-dies", name] => Outside::GuestDies(vm(name)?),
-            ["guest-powers-off", name] => Outside::GuestPowersOff(vm(name)?),
-            ["guest-halts", name] => Outside::GuestHalts(vm(name)?),
-            ["silence-agent", name] => Outside::AgentSilent(vm(name)?, true),
-            ["hear-agent", name] => Outside::AgentSilent(vm(name)?, false),
-            ["silence-monitor", name] => Outside::MonitorSilent(vm(name)?, true),
-            ["hear-monitor", name] => Outside::MonitorSilent(vm(name)?, false),
-            ["migrate", name, to] => Outside::Migrate(vm(name)?, host(to)?),
-            ["cancel", name] => Outside::Cancel(vm(name)?),
-            ["fill", name] => Outside::Full(host(name)?, true),
-            ["empty", name] => Outside::Full(host(name)?, false),
-            ["broken", name, on] => Outside::Broken(vm(name)?, host(on)?, true),
-            ["mended", name, on] => Outside::Broken(vm(name)?, host(on)?, false),
-            ["timings", changed @ ..] => Outside::Timings(self.timings(changed)?),
-            ["recover", name, from] => Outside::Recover(vm(name)?, host(from)?),
-            [word, name] if let Some(fault) = StorageFault::named(word) => Outside::Storage(host(name)?, fault),
-            ["heal"] => Outside::Heal,
+            ["cut", name] => ExternalEvent::Isolate(host(name)?),
+            ["join", name] => ExternalEvent::Reconnect(host(name)?),
+            ["cut-one-way", from, to] => ExternalEvent::CutOneWay(host(from)?, host(to)?),
+            ["mend", from, to] => ExternalEvent::RestoreLink(host(from)?, host(to)?),
+            ["cut-all"] => ExternalEvent::CutAll,
+            ["mend-all"] => ExternalEvent::RestoreAllLinks,
+            ["power-off", name] => ExternalEvent::PowerOff(host(name)?),
+            ["power-on", name] => ExternalEvent::PowerOn(host(name)?, 2000),
+            ["power-on", name, after] => ExternalEvent::PowerOn(host(name)?, time(after)?),
+            ["kill-server", name] => ExternalEvent::KillServer(host(name)?),
+            ["start-server", name] => ExternalEvent::StartServer(host(name)?),
+            ["kill-guard", name] => ExternalEvent::KillGuard(host(name)?),
+            ["break-guard", name] => ExternalEvent::BreakGuard(host(name)?, true),
+            ["mend-guard", name] => ExternalEvent::BreakGuard(host(name)?, false),
+            ["hold-guard", name, time_of_it] => ExternalEvent::BlockGuard(host(name)?, time(time_of_it)?),
+            ["suspend", name] => ExternalEvent::Suspend(host(name)?),
+            ["wake", name] => ExternalEvent::Wake(host(name)?),
+            ["pause", name] if self.host(name).is_ok() => ExternalEvent::Pause(host(name)?),
+            ["resume", name] if self.host(name).is_ok() => ExternalEvent::Resume(host(name)?),
+            ["slow-store", name, by] => ExternalEvent::SlowStore(host(name)?, time(by)?),
+            ["lag", name, by] => ExternalEvent::Lag(host(name)?, time(by)?),
+            ["read-only", name] => ExternalEvent::ReadOnly(host(name)?, true),
+            ["writable", name] => ExternalEvent::ReadOnly(host(name)?, false),
+            ["lead", name] => ExternalEvent::ForceLeader(host(name)?),
+            ["reseed", name] => ExternalEvent::Reseed(host(name)?),
+            ["copy-disk", name] => ExternalEvent::CopyDisk(host(name)?),
+            ["set-back", name] => ExternalEvent::RollBackDisk(host(name)?),
+            ["take-out", name] => ExternalEvent::RemoveDeadHost(host(name)?),
+            ["drain", name] => ExternalEvent::Mode(host(name)?, HostMode::Draining),
+            ["drain", name, "live"] => ExternalEvent::DrainLive(host(name)?),
+            ["depart", name, "live"] => ExternalEvent::DepartLive(host(name)?),
+            ["maintenance", name] => ExternalEvent::Mode(host(name)?, HostMode::Maintenance),
+            ["active", name] => ExternalEvent::Mode(host(name)?, HostMode::Active),
+            ["depart", name] => ExternalEvent::Depart(host(name)?, DeparturePolicy::Move),
+            ["depart", name, "stay"] => ExternalEvent::Depart(host(name)?, DeparturePolicy::Stay),
+            ["create", name] => ExternalEvent::Create(vm(name)?),
+            ["start", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Start),
+            ["stop", name, ..] => ExternalEvent::Operation(vm(name)?, OperationKind::Stop { force }),
+            ["reboot", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Reboot),
+            ["reset", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Reset),
+            ["restart", name, ..] => ExternalEvent::Operation(vm(name)?, OperationKind::Restart { force }),
+            ["pause", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Pause),
+            ["resume", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Resume),
+            ["delete", name, ..] => ExternalEvent::Delete(vm(name)?, force),
+            ["ha", name, policy] => ExternalEvent::Ha(vm(name)?, ha(policy)?),
+            ["guest-dies", name] => ExternalEvent::GuestDies(vm(name)?),
+            ["guest-powers-off", name] => ExternalEvent::GuestPowersOff(vm(name)?),
+            ["guest-halts", name] => ExternalEvent::GuestHalts(vm(name)?),
+            ["silence-agent", name] => ExternalEvent::AgentSilent(vm(name)?, true),
+            ["hear-agent", name] => ExternalEvent::AgentSilent(vm(name)?, false),
+            ["silence-monitor", name] => ExternalEvent::MonitorSilent(vm(name)?, true),
+            ["hear-monitor", name] => ExternalEvent::MonitorSilent(vm(name)?, false),
+            ["migrate", name, to] => ExternalEvent::Migrate(vm(name)?, host(to)?),
+            ["cancel", name] => ExternalEvent::Cancel(vm(name)?),
+            ["fill", name] => ExternalEvent::PoolsFull(host(name)?, true),
+            ["empty", name] => ExternalEvent::PoolsFull(host(name)?, false),
+            ["broken", name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, true),
+            ["mended", name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, false),
+            ["timings", changed @ ..] => ExternalEvent::Timings(self.timings(changed)?),
+            ["recover", name, from] => ExternalEvent::Recover(vm(name)?, host(from)?),
+            [word, name] if let Some(fault) = StorageFault::named(word) => ExternalEvent::Storage(host(name)?, fault),
+            ["heal"] => ExternalEvent::Heal,
             other => return Err(format!("{} is no command", other.join(" "))),
         })
     }
 
-    fn finish(self) -> Said<Scenario> {
+    fn finish(self) -> ParseResult<Scenario> {
         if self.hosts.is_empty() {
             return Err("there are no hosts".to_owned());
         }
-        let is_early = |(_, what): &&(u64, Outside)| !matches!(what, Outside::Create(_));
+        let is_early = |(_, what): &&(u64, ExternalEvent)| !matches!(what, ExternalEvent::Create(_));
         let first = self.events.iter().filter(is_early).map(|(at_ms, _)| *at_ms).min();
         Ok(Scenario {
-            setup: Setup {
+            setup: SimSetup {
                 seed: self.seed,
                 hosts: self.hosts,
                 vms: self.vms,
                 timings: self.timings,
                 delays: self.delays,
-                breaks: crate::breaks::Breaks::default(),
+                breaks: crate::breaks::BreakSet::default(),
                 heal_at_ms: self.end_ms,
-                rest_within_ms: 0,
+                converge_timeout_ms: 0,
                 interrupt_percent: 0,
                 guests_idle_from_ms: u64::MAX,
                 guards_hang: false,
@@ -329,12 +336,12 @@ impl Reading {
     }
 }
 
-fn number(text: &str) -> Said<u64> {
+fn number(text: &str) -> ParseResult<u64> {
     text.parse().map_err(|_| format!("{text:?} is no number"))
 }
 
 /// `5s`, `1.5s`, `300ms`; a number without a unit means seconds.
-fn time(text: &str) -> Said<u64> {
+fn time(text: &str) -> ParseResult<u64> {
     if let Some(ms) = text.strip_suffix("ms") {
         return number(ms);
     }
@@ -344,17 +351,17 @@ fn time(text: &str) -> Said<u64> {
     Ok(number(whole)? * 1000 + number(part.get(..3).unwrap_or("0"))?)
 }
 
-fn disks(text: &str) -> Said<Disks> {
+fn disks(text: &str) -> ParseResult<DiskSetup> {
     match text {
-        "none" => Ok(Disks::None),
-        "shared" => Ok(Disks::Shared),
-        "local" => Ok(Disks::Local),
-        "replicated" => Ok(Disks::Replicated),
+        "none" => Ok(DiskSetup::None),
+        "shared" => Ok(DiskSetup::Shared),
+        "local" => Ok(DiskSetup::Local),
+        "replicated" => Ok(DiskSetup::Replicated),
         other => Err(format!("disks are none, shared, local or replicated, not {other}")),
     }
 }
 
-fn agent(text: &str) -> Said<AgentPolicy> {
+fn agent(text: &str) -> ParseResult<AgentPolicy> {
     match text {
         "required" => Ok(AgentPolicy::Required),
         "optional" => Ok(AgentPolicy::Optional),
@@ -363,7 +370,7 @@ fn agent(text: &str) -> Said<AgentPolicy> {
     }
 }
 
-fn ha(text: &str) -> Said<HaPolicy> {
+fn ha(text: &str) -> ParseResult<HaPolicy> {
     match text {
         "auto" => Ok(HaPolicy::Auto),
         "on" => Ok(HaPolicy::On),

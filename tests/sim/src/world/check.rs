@@ -20,23 +20,23 @@ use plasmavmc_core::code::Code;
 use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
-use plasmavmc_core::vms::conditions::waits_for_room;
-use plasmavmc_core::vms::visible::{has_lost_host, runs_nowhere};
+use plasmavmc_core::vms::conditions::no_space_reason;
+use plasmavmc_core::vms::visible::{is_confirmed_stopped, is_host_removed};
 use plasmavmc_types::{
-    AttemptId, HostId, Incarnation, ObservedState, Operation, OperationId, OperationKind, OperationState, PowerWanted,
+    AttemptId, DesiredPower, HostId, Incarnation, ObservedState, Operation, OperationId, OperationKind, OperationState,
     Session, SessionState, VmId,
 };
 
 use crate::world::replicas::Ledger;
 
-mod cold;
+mod cold_start;
 
-use crate::store::{By, HAND_OVER, Txn};
-use crate::world::host::{Run, Work};
+use crate::store::{MIGRATION_COMMIT, SimTxn, TxnAuthor};
+use crate::world::host::{SimRunState, VmWork};
 use crate::world::{World, host};
 
 /// The reason of a stop that the guest ignored.
-pub const GUEST_STAYS_ON: &str = "GUEST_DID_NOT_POWER_OFF";
+pub const GUEST_DID_NOT_POWER_OFF: &str = "GUEST_DID_NOT_POWER_OFF";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
@@ -52,7 +52,7 @@ pub struct Checker {
     /// The highest incarnation that has executed, by VM.
     pub executed: BTreeMap<VmId, Incarnation>,
     /// The state of the guest that has executed last, by VM.
-    pub memories: BTreeMap<VmId, u64>,
+    pub memory_versions: BTreeMap<VmId, u64>,
     /// VMs whose creation was acknowledged, and VMs whose deletion was requested.
     pub acknowledged: BTreeSet<VmId>,
     pub deleted: BTreeSet<VmId>,
@@ -61,48 +61,48 @@ pub struct Checker {
     /// The attempts that clients have paused and not resumed.
     pub paused: BTreeMap<VmId, AttemptId>,
     /// Operations that had enough time left after all repairs.
-    pub in_time: Vec<OperationId>,
+    pub must_finish: Vec<OperationId>,
     /// When the last heartbeat of each host was committed.
     pub heartbeats: BTreeMap<HostId, u64>,
     /// The start and end times of servers that have ended.
-    pub ended: Vec<(u64, u64)>,
+    pub server_lifetimes: Vec<(u64, u64)>,
 }
 
 impl World {
-    pub fn violated(&mut self, rule: &'static str, text: String) {
+    pub fn report_violation(&mut self, rule: &'static str, text: String) {
         let at_ms = self.now_ms;
-        self.fact(|| format!("VIOLATION {rule}: {text}"));
-        self.check.violations.push(Violation { at_ms, rule, text });
+        self.log_fact(|| format!("VIOLATION {rule}: {text}"));
+        self.checker.violations.push(Violation { at_ms, rule, text });
     }
 
-    pub fn check_now(&mut self) {
+    pub fn check_invariants(&mut self) {
         if self.setup.guards_hang {
             return;
         }
         let mut found = Vec::new();
         let mut executing: BTreeMap<VmId, (usize, Incarnation)> = BTreeMap::new();
         for site in self.sites.iter().filter(|site| site.powered && !site.paused) {
-            for (vm, qemu) in site.qemus.iter().filter(|(_, qemu)| qemu.executes()) {
+            for (vm, qemu) in site.qemus.iter().filter(|(_, qemu)| qemu.is_executing()) {
                 if let Some((other, _)) = executing.insert(*vm, (site.index, qemu.incarnation)) {
                     found.push((
                         "I1",
                         format!("{vm} executes on {} and on {}", self.sites[other].name, site.name),
                     ));
                 }
-                let highest = self.check.executed.entry(*vm).or_insert(qemu.incarnation);
+                let highest = self.checker.executed.entry(*vm).or_insert(qemu.incarnation);
                 if qemu.incarnation < *highest {
                     let text = format!("{vm} executes as incarnation {}, after {highest}", qemu.incarnation);
                     found.push(("incarnations only go up", text));
                 }
                 *highest = (*highest).max(qemu.incarnation);
-                let newest = self.check.memories.entry(*vm).or_default();
-                if qemu.memory < std::mem::replace(newest, qemu.memory) {
+                let newest = self.checker.memory_versions.entry(*vm).or_default();
+                if qemu.memory_version < std::mem::replace(newest, qemu.memory_version) {
                     found.push(("never back in time", format!("{vm} executes with older memory")));
                 }
             }
         }
         for (rule, text) in found {
-            self.violated(rule, text);
+            self.report_violation(rule, text);
         }
         self.check_locks();
     }
@@ -116,83 +116,90 @@ impl World {
             }
         }
         if let Some((vm, count)) = held.into_iter().find(|(_, count)| *count > 1) {
-            self.violated("one lock", format!("{count} QEMUs have the disk of {vm}"));
+            self.report_violation("one lock", format!("{count} QEMUs have the disk of {vm}"));
         }
     }
 
     /// Checks the result of a step function before it is sent.
     pub fn check_change(&mut self, change: &Transaction) {
-        let unguarded = change.unguarded();
+        let unguarded = change.unguarded_keys();
         if !unguarded.is_empty() {
-            self.violated("I6", format!("written without a compare: {unguarded:?}"));
+            self.report_violation("I6", format!("written without a compare: {unguarded:?}"));
         }
     }
 
     /// Checks a transaction whose compares hold, at the moment of its commit.
-    pub fn check_commit(&mut self, before: &Arc<ClusterView>, txn: &Txn, _revision: u64) {
-        if let Some(host) = txn.heartbeat_of() {
-            self.check.heartbeats.insert(host, self.now_ms);
+    pub fn check_commit(&mut self, before: &Arc<ClusterView>, txn: &SimTxn, _revision: u64) {
+        if let Some(host) = txn.heartbeat_host() {
+            self.checker.heartbeats.insert(host, self.now_ms);
         }
         if let Some((host, heartbeat)) = &txn.change.heartbeat {
             let stored = before.hosts.get(host).and_then(|host| host.session.as_ref());
             if !stored.is_some_and(|stored| heartbeat.belongs_to(&stored.value)) {
-                self.violated("one writer", "a heartbeat counted outside its session".to_owned());
+                self.report_violation("one writer", "a heartbeat counted outside its session".to_owned());
             }
         }
         for put in &txn.change.puts {
             match put {
                 // Only its consequences are checked: the source writes both for the destination.
-                Entry::Placement(..) | Entry::Status(..) if txn.what == HAND_OVER => {}
+                Entry::Placement(..) | Entry::Status(..) if txn.label == MIGRATION_COMMIT => {}
                 Entry::Placement(vm, placement) => self.check_placement(before, txn, *vm, placement),
                 Entry::Status(vm, status) => self.check_status(before, txn, *vm, status),
-                Entry::Copies(vm, record) => self.check_replica_record(before, txn.by, *vm, record),
+                Entry::Replicas(vm, record) => self.check_replica_record(before, txn.author, *vm, record),
                 Entry::Operation(_, operation) => self.check_operation(before, operation),
                 Entry::Session(host, session) if session.is_open() => {
-                    self.check_opening(before, txn.by, *host, session);
+                    self.check_session_open(before, txn.author, *host, session);
                 }
                 Entry::Session(host, session) => {
                     let was_open = before.hosts.get(host).and_then(|host| host.session.as_ref());
-                    let is_fence = matches!(txn.by, By::Controller(_)) && session.state == SessionState::Fenced;
+                    let is_fence =
+                        matches!(txn.author, TxnAuthor::Controller(_)) && session.state == SessionState::Fenced;
                     if !is_fence || was_open.is_none_or(|was| was.value.epoch != session.epoch) {
-                        self.violated("one writer", format!("a session was written by {:?}", txn.by));
+                        self.report_violation("one writer", format!("a session was written by {:?}", txn.author));
                     }
-                    self.note_fence(*host);
-                    self.check_cold(txn.by, *host);
+                    self.count_fence(*host);
+                    self.check_boot_grace(txn.author, *host);
                 }
                 _ => {}
             }
         }
     }
 
-    fn check_opening(&mut self, before: &ClusterView, by: By, host: HostId, session: &Session) {
+    fn check_session_open(&mut self, before: &ClusterView, by: TxnAuthor, host: HostId, session: &Session) {
         let stored = before.hosts.get(&host).and_then(|host| host.session.as_ref());
         if stored.is_some_and(|stored| stored.value.epoch >= session.epoch) {
-            self.violated(
+            self.report_violation(
                 "epochs only go up",
                 format!("{} opens again: {stored:?}", session.epoch),
             );
         }
-        let By::Contact(site) = by else {
-            return self.violated("one writer", format!("{by:?} opened a session"));
+        let TxnAuthor::Session(site) = by else {
+            return self.report_violation("one writer", format!("{by:?} opened a session"));
         };
         let me = &self.sites[site];
         let mine = (me.instance, me.boot);
         let is_open = stored.is_some_and(|stored| stored.value.is_open());
         let own = stored.map(|stored| (stored.value.instance, stored.value.boot_id));
-        let was_own = own.is_some_and(|own| own == mine || me.past.contains(&own)) && !me.is_clone;
+        let was_own = own.is_some_and(|own| own == mine || me.past_boots.contains(&own)) && !me.is_clone;
         if is_open && !was_own {
-            self.violated(
+            self.report_violation(
                 "one writer",
                 "another instance opened a session that was not fenced".to_owned(),
             );
         }
     }
 
-    fn check_placement(&mut self, before: &ClusterView, txn: &Txn, vm: VmId, placement: &plasmavmc_types::Placement) {
+    fn check_placement(
+        &mut self,
+        before: &ClusterView,
+        txn: &SimTxn,
+        vm: VmId,
+        placement: &plasmavmc_types::Placement,
+    ) {
         // A keeper or an admin may move a VM too, together with its replicas. Only the consequences of that are checked.
-        let has_replicas = before.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
-        if !matches!(txn.by, By::Controller(_)) && !has_replicas {
-            self.violated("one writer", format!("{:?} placed {vm}", txn.by));
+        let has_replicas = before.vms.get(&vm).is_some_and(|vm| vm.replicas.is_some());
+        if !matches!(txn.author, TxnAuthor::Controller(_)) && !has_replicas {
+            self.report_violation("one writer", format!("{:?} placed {vm}", txn.author));
         }
         let Some(known) = before.vms.get(&vm) else { return };
         let Some(was) = &known.placement else { return };
@@ -201,14 +208,15 @@ impl World {
                 "{vm} placed as {} after {}",
                 placement.incarnation, was.value.incarnation
             );
-            self.violated("incarnations only go up", text);
+            self.report_violation("incarnations only go up", text);
         }
         let Some(status) = known.current_status() else { return };
         let session = before.hosts.get(&was.value.host).and_then(|host| host.session.as_ref());
         let is_fenced = session.is_some_and(|session| !session.value.is_open());
-        let is_allowed = runs_nowhere(known) || has_lost_host(before, known) || (is_fenced && status.value.leased);
+        let is_allowed =
+            is_confirmed_stopped(known) || is_host_removed(before, known) || (is_fenced && status.value.leased);
         if !is_allowed && !has_replicas {
-            self.violated(
+            self.report_violation(
                 "I5",
                 format!(
                     "{vm} was reassigned; fenced: {is_fenced}, leased: {}",
@@ -216,20 +224,20 @@ impl World {
                 ),
             );
         }
-        if is_fenced && !runs_nowhere(known) {
+        if is_fenced && !is_confirmed_stopped(known) {
             self.counts.failovers += 1;
         }
     }
 
-    fn check_status(&mut self, before: &ClusterView, txn: &Txn, vm: VmId, status: &plasmavmc_types::VmStatus) {
-        let By::Agent(site) = txn.by else {
-            return self.violated("one writer", format!("{:?} wrote the status of {vm}", txn.by));
+    fn check_status(&mut self, before: &ClusterView, txn: &SimTxn, vm: VmId, status: &plasmavmc_types::VmStatus) {
+        let TxnAuthor::Agent(site) = txn.author else {
+            return self.report_violation("one writer", format!("{:?} wrote the status of {vm}", txn.author));
         };
         let host = self.sites[site].host;
         let placement = before.vms.get(&vm).and_then(|vm| vm.placement.as_ref());
         let is_own = placement.is_some_and(|at| at.value.host == host && at.value.incarnation == status.incarnation);
         if !is_own {
-            self.violated(
+            self.report_violation(
                 "I6",
                 format!(
                     "{} wrote the status of {vm}, which is not its own",
@@ -242,40 +250,40 @@ impl World {
         let me = &self.sites[site];
         let is_mine = |session: &plasmavmc_types::Session| {
             session.is_open()
-                && (session.instance == me.instance || me.past.contains(&(session.instance, session.boot_id)))
+                && (session.instance == me.instance || me.past_boots.contains(&(session.instance, session.boot_id)))
         };
         if !session.is_some_and(|session| is_mine(&session.value)) {
             let name = me.name.clone();
-            self.violated("I6", format!("{name} wrote the status of {vm} outside its session"));
+            self.report_violation("I6", format!("{name} wrote the status of {vm} outside its session"));
         }
-        let is_over = matches!(status.state, ObservedState::Stopped | ObservedState::Failed { .. });
+        let is_finished = matches!(status.state, ObservedState::Stopped | ObservedState::Failed { .. });
         let lives = self.sites[site]
-            .living(vm)
+            .live_qemu(vm)
             .is_some_and(|qemu| qemu.attempt == status.attempt);
-        if is_over && lives {
-            self.violated(
+        if is_finished && lives {
+            self.report_violation(
                 "the owner's word",
                 format!("{vm} was said to run nowhere, and its process lives"),
             );
         }
         let old = before.vms.get(&vm).and_then(|vm| vm.current_status());
         let is_claim = old.is_none_or(|old| old.value.attempt != status.attempt);
-        if is_claim && !self.check.claimed.insert(status.attempt) {
-            self.violated("one attempt", format!("{vm} was claimed twice for one attempt"));
+        if is_claim && !self.checker.claimed.insert(status.attempt) {
+            self.report_violation("one attempt", format!("{vm} was claimed twice for one attempt"));
         }
-        let launches = |entry: &host::Entry| matches!(entry.work, Some(Work::Launch { .. }));
+        let launches = |entry: &host::SimVmEntry| matches!(entry.work, Some(VmWork::Launch { .. }));
         let is_here =
-            self.sites[site].living(vm).is_some() || self.entry(site, vm).is_some_and(|entry| launches(entry));
-        if (is_claim || is_over) && is_here && self.sites[site].powered {
-            self.violated("one attempt", format!("{vm} is here, and its host says {status:?}"));
+            self.sites[site].live_qemu(vm).is_some() || self.entry(site, vm).is_some_and(|entry| launches(entry));
+        if (is_claim || is_finished) && is_here && self.sites[site].powered {
+            self.report_violation("one attempt", format!("{vm} is here, and its host says {status:?}"));
         }
     }
 
     /// Checks that an operation ends only once.
     fn check_operation(&mut self, before: &ClusterView, operation: &Operation) {
         let known = before.operations.get(&operation.id);
-        if known.is_some_and(|known| known.value.is_ended()) {
-            self.violated("operations end once", format!("{operation:?}"));
+        if known.is_some_and(|known| known.value.is_finished()) {
+            self.report_violation("operations end once", format!("{operation:?}"));
         }
         let Some((vm, kind)) = operation.lifecycle() else {
             return;
@@ -284,18 +292,18 @@ impl World {
         match (kind, &operation.state) {
             (OperationKind::Pause, OperationState::Done) => {
                 let paused = status.map(|status| (vm, status.value.attempt));
-                self.check.paused.extend(paused);
+                self.checker.paused.extend(paused);
             }
-            (OperationKind::Resume | OperationKind::Reset, _) => drop(self.check.paused.remove(&vm)),
+            (OperationKind::Resume | OperationKind::Reset, _) => drop(self.checker.paused.remove(&vm)),
             _ => {}
         }
     }
 
     /// Only VMs that were paused because of a full disk may resume by themselves, not those that a client paused.
     pub fn check_resume(&mut self, vm: VmId, attempt: AttemptId) {
-        if self.check.paused.get(&vm) == Some(&attempt) {
+        if self.checker.paused.get(&vm) == Some(&attempt) {
             let name = self.vm_name(vm);
-            self.violated(
+            self.report_violation(
                 "paused is paused",
                 format!("{name} goes on, and a client has paused it"),
             );
@@ -313,10 +321,10 @@ impl World {
         let is_claimed = status.is_some_and(|status| status.value.attempt == attempt);
         let is_in_session = own.is_some_and(|own| own.revision == revision_of(stored));
         // The controller may move a VM with replicas until its keeper has approved the start.
-        let has_replicas = view.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
-        if here.living(vm).is_some() || (is_in_session && !is_claimed && !has_replicas) {
+        let has_replicas = view.vms.get(&vm).is_some_and(|vm| vm.replicas.is_some());
+        if here.live_qemu(vm).is_some() || (is_in_session && !is_claimed && !has_replicas) {
             let text = format!("{} starts {} as {attempt}: {status:?}", here.name, self.vm_name(vm));
-            self.violated("one attempt", text);
+            self.report_violation("one attempt", text);
         }
     }
 
@@ -336,7 +344,7 @@ impl World {
             .as_ref()
             .is_some_and(|status| status.value.attempt != qemu.attempt);
         if !(is_deleted || is_moved || is_claimed) {
-            self.violated(
+            self.report_violation(
                 "kill without proof",
                 format!("{vm} on {} ({why})", self.sites[site].name),
             );
@@ -355,46 +363,47 @@ impl World {
             .and_then(|vm| vm.placement.as_ref())
             .map(|placement| placement.value);
         // An order that is seconds late may reach the guard after a migration. That guest still executes nothing.
-        let has_left = qemu.run == Run::Sent;
+        let has_left = qemu.run == SimRunState::PostMigrate;
         if !has_left && !placement.is_some_and(|at| at.host == host && at.incarnation == qemu.incarnation) {
             let name = self.sites[site].name.clone();
-            self.violated("thaw without proof", format!("{vm} on {name} is placed {placement:?}"));
+            self.report_violation("thaw without proof", format!("{vm} on {name} is placed {placement:?}"));
         }
         let is_ahead = self.sites[site]
             .guard
             .as_ref()
             .is_some_and(|guard| guard.deadman.may_thaw(local));
         if qemu.leased && !is_ahead {
-            self.violated("thaw without proof", format!("{vm}: the deadline has passed"));
+            self.report_violation("thaw without proof", format!("{vm}: the deadline has passed"));
         }
     }
 
-    fn note_fence(&mut self, host: HostId) {
+    fn count_fence(&mut self, host: HostId) {
         self.counts.fences += 1;
         let leader = self.store.leader;
-        let is_well = self.sites.iter().any(|site| {
+        let is_healthy = self.sites.iter().any(|site| {
             let hears = leader.is_some_and(|leader| self.connected(leader, site.index));
             site.host == host && !site.is_clone && site.is_up() && hears
         });
-        if is_well {
+        if is_healthy {
             self.counts.false_fences += 1;
         }
     }
 
     /// The differences between the cluster and its desired state; empty if there are none.
-    pub fn unsettled(&self) -> Vec<String> {
+    pub fn convergence_gaps(&self) -> Vec<String> {
         let view = self.store.newest();
         let mut missing = Vec::new();
         for (vm, known) in view.vms.iter().filter(|(vm, _)| !self.has_lost_disks(**vm)) {
             missing.extend(self.unsettled_replicas(*vm));
             let Some(record) = &known.record else { continue };
             let name = self.vm_name(*vm);
-            let running: Vec<&crate::world::host::Site> = self.sites.iter().filter(|site| site.executes(*vm)).collect();
-            let living = self.sites.iter().filter(|site| site.living(*vm).is_some()).count();
+            let running: Vec<&crate::world::host::Site> =
+                self.sites.iter().filter(|site| site.is_executing(*vm)).collect();
+            let living = self.sites.iter().filter(|site| site.live_qemu(*vm).is_some()).count();
             let status = known.current_status().map(|status| &status.value);
             let state = status.map(|status| &status.state);
-            let is_on = record.value.power() == PowerWanted::On && !record.value.is_deleted();
-            if status.is_some_and(|status| waits_for_room(status).is_some()) {
+            let is_on = record.value.power() == DesiredPower::On && !record.value.is_deleted();
+            if status.is_some_and(|status| no_space_reason(status).is_some()) {
                 missing.push(format!("{name} waits for room, and there is some"));
             }
             if !is_on {
@@ -405,21 +414,21 @@ impl World {
                 continue;
             }
             let is_paused = self.sites.iter().any(|site| {
-                site.qemus
-                    .get(vm)
-                    .is_some_and(|qemu| matches!(qemu.run, Run::Paused(_)) && !qemu.freeze_mark && !qemu.stopped)
+                site.qemus.get(vm).is_some_and(|qemu| {
+                    matches!(qemu.run, SimRunState::Paused(_)) && !qemu.freeze_mark && !qemu.stopped
+                })
             });
             if matches!(state, Some(ObservedState::Failed { .. })) || is_paused {
                 continue;
             }
-            let is_so = running.len() == 1
+            let is_converged = running.len() == 1
                 && living == 1
                 && state == Some(&ObservedState::Running)
                 && known
                     .placement
                     .as_ref()
                     .is_some_and(|at| at.value.host == running[0].host);
-            if !is_so {
+            if !is_converged {
                 let at = known.placement.as_ref().map(|at| self.host_name(at.value.host));
                 missing.push(format!(
                     "{name}: {} execute, {living} live, placed on {at:?}, {state:?}",
@@ -439,12 +448,12 @@ impl World {
         let open = view
             .operations
             .values()
-            .filter(|operation| !operation.value.is_ended() && !self.is_hopeless(&operation.value));
+            .filter(|operation| !operation.value.is_finished() && !self.cannot_finish(&operation.value));
         missing.extend(open.map(|operation| format!("{:?} has not ended", operation.value)));
         for site in &self.sites {
             let entries = site.server.iter().flat_map(|server| &server.entries);
-            let busy =
-                entries.filter(|(_, entry)| entry.left_alone || entry.doing.is_some() || entry.writing.is_some());
+            let busy = entries
+                .filter(|(_, entry)| entry.adoption_failed || entry.activity.is_some() || entry.writing.is_some());
             missing.extend(busy.map(|(vm, _)| format!("{} is busy with {}", site.name, self.vm_name(*vm))));
         }
         let names = view.names.values().filter(|vm| !view.vms.contains_key(&vm.value));
@@ -452,46 +461,46 @@ impl World {
         missing
     }
 
-    fn is_hopeless(&self, operation: &Operation) -> bool {
+    fn cannot_finish(&self, operation: &Operation) -> bool {
         operation.lifecycle().is_some_and(|(vm, _)| self.has_lost_disks(vm))
     }
 
     /// Checks that every VM runs, although the one failure has not been repaired. A resync may pause it briefly.
     pub fn check_survival(&mut self, from_ms: u64, until_ms: u64) {
         self.run_until(from_ms);
-        let mut down = self.check.acknowledged.clone();
+        let mut down = self.checker.acknowledged.clone();
         for at_ms in (from_ms..until_ms).step_by(100) {
             self.run_until(at_ms);
-            down.retain(|vm| !self.sites.iter().any(|site| site.executes(*vm)));
+            down.retain(|vm| !self.sites.iter().any(|site| site.is_executing(*vm)));
         }
         for vm in down {
-            self.violated("survives one failure", format!("{} does not run", self.vm_name(vm)));
+            self.report_violation("survives one failure", format!("{} does not run", self.vm_name(vm)));
         }
     }
 
     /// Checks that acknowledged VMs still exist unless they were deleted, and that operations finished in time.
-    pub fn check_lost(&mut self) {
+    pub fn check_final_state(&mut self) {
         let view = self.store.newest().clone();
         // A guest that ignores a stop may use up all the time.
         let too_late = |operation: &Stored<Operation>| match &operation.value.state {
             OperationState::Failed(error) => {
-                error.code == Code::DeadlineExceeded.number() && error.reason != GUEST_STAYS_ON
+                error.code == Code::DeadlineExceeded.number() && error.reason != GUEST_DID_NOT_POWER_OFF
             }
             _ => false,
         };
-        let in_time = std::mem::take(&mut self.check.in_time);
+        let in_time = std::mem::take(&mut self.checker.must_finish);
         let ended = in_time.iter().filter_map(|operation| view.operations.get(operation));
         for operation in ended.filter(|operation| too_late(operation)) {
-            if self.is_hopeless(&operation.value) {
+            if self.cannot_finish(&operation.value) {
                 continue;
             }
-            self.violated("done in time", format!("{:?}", operation.value));
+            self.report_violation("done in time", format!("{:?}", operation.value));
         }
         let lost = |vm: &&VmId| view.vms.get(vm).is_none_or(|vm| vm.record.is_none());
-        let kept = self.check.acknowledged.difference(&self.check.deleted);
+        let kept = self.checker.acknowledged.difference(&self.checker.deleted);
         let lost: Vec<VmId> = kept.filter(lost).copied().collect();
         for vm in lost {
-            self.violated("nothing is lost", format!("{vm} was acknowledged, and is no more"));
+            self.report_violation("nothing is lost", format!("{vm} was acknowledged, and is no more"));
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use plasmavmc_types::{AttemptId, Epoch, VmId};
 
-use super::uptimes::Question;
-use crate::store::Outcome;
-use crate::world::outside::Outside;
+use super::uptimes::UptimeQuery;
+use crate::store::TxnOutcome;
+use crate::world::external::ExternalEvent;
 
 /// An order from a server to its guard: let a guest continue, within the lease of that epoch.
 #[derive(Debug, Clone, Copy)]
-pub struct ThawOrder {
+pub struct ThawRequest {
     pub vm: VmId,
-    pub life: u64,
+    pub run_id: u64,
     pub number: u64,
     pub epoch: Epoch,
     pub attempt: AttemptId,
@@ -18,9 +18,9 @@ pub struct ThawOrder {
 
 /// An order from a server to its guard: control a guest by the lease, or stop doing so.
 #[derive(Debug, Clone, Copy)]
-pub struct LeaseOrder {
+pub struct LeaseRequest {
     pub vm: VmId,
-    pub life: u64,
+    pub run_id: u64,
     pub number: u64,
     pub attempt: AttemptId,
     pub leased: bool,
@@ -28,22 +28,22 @@ pub struct LeaseOrder {
 
 /// An event.
 #[derive(Debug, Clone)]
-pub enum Event {
-    Raft,
-    Arrive(u64),
+pub enum SimEvent {
+    RaftTick,
+    ProposalArrive(u64),
     Commit(u64),
-    Answered {
+    ProposalResult {
         proposal: u64,
-        outcome: Outcome,
+        outcome: TxnOutcome,
     },
     Apply {
         site: usize,
-        life: u64,
+        run_id: u64,
         upto: usize,
     },
     ReadArrive(u64),
     ReadConfirm(u64),
-    ReadAnswer {
+    ReadResult {
         read: u64,
         index: usize,
     },
@@ -52,58 +52,58 @@ pub enum Event {
     },
     Ready {
         site: usize,
-        life: u64,
+        run_id: u64,
         index: usize,
     },
     /// The session's wait has ended, with a result or by a timeout.
-    Contact {
+    SessionTimer {
         site: usize,
-        life: u64,
+        run_id: u64,
         number: u64,
     },
     Tick {
         site: usize,
-        life: u64,
+        run_id: u64,
     },
-    Look {
+    Reconcile {
         site: usize,
-        life: u64,
+        run_id: u64,
     },
-    GiveUpWrite {
+    WriteTimeout {
         site: usize,
-        life: u64,
+        run_id: u64,
         vm: VmId,
         number: u64,
     },
-    Work {
+    WorkDone {
         site: usize,
-        life: u64,
+        run_id: u64,
         vm: VmId,
         number: u64,
     },
     Frozen {
         site: usize,
         vm: VmId,
-        life: u64,
+        run_id: u64,
         number: u64,
     },
-    ThawOrder {
+    ThawRequest {
         site: usize,
-        order: ThawOrder,
+        request: ThawRequest,
     },
-    LeaseOrder {
+    LeaseRequest {
         site: usize,
-        order: LeaseOrder,
+        request: LeaseRequest,
     },
     LeaseSet {
         site: usize,
-        order: LeaseOrder,
+        request: LeaseRequest,
         done: bool,
     },
-    GiveUpThaw {
+    ThawTimeout {
         site: usize,
         vm: VmId,
-        life: u64,
+        run_id: u64,
         number: u64,
     },
     GuestIo {
@@ -118,38 +118,38 @@ pub enum Event {
     },
     Control {
         site: usize,
-        life: u64,
+        run_id: u64,
         term: u64,
     },
     Plan {
         site: usize,
-        life: u64,
+        run_id: u64,
         round: u64,
         index: usize,
     },
     EndRound {
         site: usize,
-        life: u64,
+        run_id: u64,
         round: u64,
     },
-    Listen {
+    StartupRead {
         site: usize,
-        life: u64,
+        run_id: u64,
     },
-    Listens {
+    StartupReadResult {
         site: usize,
-        life: u64,
+        run_id: u64,
         index: usize,
         revision: u64,
     },
-    AskUptimes {
+    PollUptimes {
         site: usize,
-        life: u64,
+        run_id: u64,
         term: u64,
     },
-    UptimeAsked(Question),
-    UptimeTold {
-        question: Question,
+    UptimeRequest(UptimeQuery),
+    UptimeResponse {
+        query: UptimeQuery,
         revision: u64,
     },
     StartGuard {
@@ -157,23 +157,23 @@ pub enum Event {
     },
     GuardTick {
         site: usize,
-        life: u64,
+        run_id: u64,
     },
     GuardKills {
         site: usize,
         vm: VmId,
         attempt: AttemptId,
     },
-    Outside(Outside),
+    External(ExternalEvent),
 }
 
-impl Event {
+impl SimEvent {
     /// The host whose guard must act in this event.
-    pub(super) fn guard_of(&self) -> Option<usize> {
+    pub(super) fn guard_site(&self) -> Option<usize> {
         match self {
-            Event::GuardTick { site, .. } | Event::GuardKills { site, .. } | Event::ThawOrder { site, .. } => {
-                Some(*site)
-            }
+            SimEvent::GuardTick { site, .. }
+            | SimEvent::GuardKills { site, .. }
+            | SimEvent::ThawRequest { site, .. } => Some(*site),
             _ => None,
         }
     }
@@ -181,34 +181,34 @@ impl Event {
     /// The host of this event, if the event has to wait while that host is paused.
     pub(super) fn site(&self) -> Option<usize> {
         match self {
-            Event::Apply { site, .. }
-            | Event::Ready { site, .. }
-            | Event::Contact { site, .. }
-            | Event::Tick { site, .. }
-            | Event::Look { site, .. }
-            | Event::GiveUpWrite { site, .. }
-            | Event::Work { site, .. }
-            | Event::Frozen { site, .. }
-            | Event::ThawOrder { site, .. }
-            | Event::LeaseOrder { site, .. }
-            | Event::LeaseSet { site, .. }
-            | Event::GiveUpThaw { site, .. }
-            | Event::PowersOff { site, .. }
-            | Event::Control { site, .. }
-            | Event::Plan { site, .. }
-            | Event::EndRound { site, .. }
-            | Event::Listen { site, .. }
-            | Event::Listens { site, .. }
-            | Event::AskUptimes { site, .. }
-            | Event::UptimeAsked(Question { to: site, .. })
-            | Event::UptimeTold {
-                question: Question { from: site, .. },
+            SimEvent::Apply { site, .. }
+            | SimEvent::Ready { site, .. }
+            | SimEvent::SessionTimer { site, .. }
+            | SimEvent::Tick { site, .. }
+            | SimEvent::Reconcile { site, .. }
+            | SimEvent::WriteTimeout { site, .. }
+            | SimEvent::WorkDone { site, .. }
+            | SimEvent::Frozen { site, .. }
+            | SimEvent::ThawRequest { site, .. }
+            | SimEvent::LeaseRequest { site, .. }
+            | SimEvent::LeaseSet { site, .. }
+            | SimEvent::ThawTimeout { site, .. }
+            | SimEvent::PowersOff { site, .. }
+            | SimEvent::Control { site, .. }
+            | SimEvent::Plan { site, .. }
+            | SimEvent::EndRound { site, .. }
+            | SimEvent::StartupRead { site, .. }
+            | SimEvent::StartupReadResult { site, .. }
+            | SimEvent::PollUptimes { site, .. }
+            | SimEvent::UptimeRequest(UptimeQuery { to: site, .. })
+            | SimEvent::UptimeResponse {
+                query: UptimeQuery { from: site, .. },
                 ..
             }
-            | Event::StartGuard { site }
-            | Event::StartServer { site }
-            | Event::GuardTick { site, .. }
-            | Event::GuardKills { site, .. } => Some(*site),
+            | SimEvent::StartGuard { site }
+            | SimEvent::StartServer { site }
+            | SimEvent::GuardTick { site, .. }
+            | SimEvent::GuardKills { site, .. } => Some(*site),
             _ => None,
         }
     }

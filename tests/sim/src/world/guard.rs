@@ -2,38 +2,38 @@
 //!
 //! Must never happen: SIGCONT after the lease deadline; a kill without a higher claim.
 
-use plasmavmc_types::{AttemptId, Epoch, Exit, VmId};
+use plasmavmc_types::{AttemptId, Epoch, QemuExit, VmId};
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::breaks::Break;
-use crate::world::host::{Guard, Run};
+use crate::world::host::{SimGuard, SimRunState};
 
 impl World {
     pub(super) fn start_guard(&mut self, site: usize) {
         if !self.sites[site].powered || self.sites[site].guard.is_some() || self.sites[site].guard_broken {
             return;
         }
-        let life = self.life();
+        let run_id = self.next_run_id();
         let here = &mut self.sites[site];
-        let leased = here.qemus.iter().filter(|(_, qemu)| qemu.leased && qemu.lives());
-        let guard = Guard {
-            life,
+        let leased = here.qemus.iter().filter(|(_, qemu)| qemu.leased && qemu.is_alive());
+        let guard = SimGuard {
+            run_id,
             leased: leased.map(|(vm, _)| *vm).collect(),
-            ..Guard::default()
+            ..SimGuard::default()
         };
         here.guard = Some(guard);
         here.guard_gone_ms = None;
         // The server sends it the deadline that it knows.
         let lease = here.server.as_ref().and_then(|server| server.contact.rights.lease);
-        self.guard_wakes(site);
+        self.schedule_guard_tick(site);
         if let Some(lease) = lease {
             self.extend_lease(site, lease.epoch, lease.until_ms);
         }
-        self.guard_has_come(site);
+        self.on_guard_started(site);
     }
 
     /// Runs the guard, which sleeps no longer than the deadman rule allows.
-    pub fn guard_wakes(&mut self, site: usize) {
+    pub fn schedule_guard_tick(&mut self, site: usize) {
         let local = self.local_ms(site);
         let here = &mut self.sites[site];
         let Some(guard) = &mut here.guard else { return };
@@ -41,7 +41,7 @@ impl World {
             .leased
             .iter()
             .filter_map(|vm| here.qemus.get(vm))
-            .filter(|qemu| qemu.lives());
+            .filter(|qemu| qemu.is_alive());
         let (any, frozen) = (held.clone().next().is_some(), held.any(|qemu| qemu.stopped));
         if guard.ticking {
             return;
@@ -50,39 +50,39 @@ impl World {
             return;
         };
         guard.ticking = true;
-        let (life, clock) = (guard.life, here.clock);
-        let late = self.rng.within(self.setup.delays.guard_late);
-        self.after(clock.real(sleep_ms) + late, Event::GuardTick { site, life });
+        let (run_id, clock) = (guard.run_id, here.clock);
+        let late = self.rng.in_range(self.setup.delays.guard_late);
+        self.schedule_in(clock.to_real_ms(sleep_ms) + late, SimEvent::GuardTick { site, run_id });
     }
 
-    pub(super) fn guard_tick(&mut self, site: usize, life: u64) {
-        let Some(guard) = self.sites[site].guard.as_mut().filter(|guard| guard.life == life) else {
+    pub(super) fn guard_tick(&mut self, site: usize, run_id: u64) {
+        let Some(guard) = self.sites[site].guard.as_mut().filter(|guard| guard.run_id == run_id) else {
             return;
         };
         guard.ticking = false;
-        self.keep_deadline(site);
-        self.guard_wakes(site);
+        self.enforce_deadline(site);
+        self.schedule_guard_tick(site);
     }
 
-    fn keep_deadline(&mut self, site: usize) {
+    fn enforce_deadline(&mut self, site: usize) {
         let local = self.local_ms(site);
-        let is_off = self.breaks(Break::NoGuard);
+        let is_off = self.has_break(Break::NoGuard);
         let Some(guard) = &self.sites[site].guard else { return };
-        let is_over = guard.deadman.is_over(local) && !is_off;
+        let is_expired = guard.deadman.is_expired(local) && !is_off;
         let held: Vec<VmId> = guard.leased.iter().copied().collect();
         for vm in held {
-            let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(|qemu| qemu.lives()) else {
+            let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(|qemu| qemu.is_alive()) else {
                 continue;
             };
-            if is_over && !qemu.stopped {
+            if is_expired && !qemu.stopped {
                 qemu.stopped = true;
                 self.counts.freezes += 1;
                 let name = self.sites[site].name.clone();
                 let vm_name = self.vm_name(vm);
-                self.fact(|| format!("{vm_name} frozen on {name}"));
-                self.look_soon(site, 5);
+                self.log_fact(|| format!("{vm_name} frozen on {name}"));
+                self.schedule_reconcile(site, 5);
             }
-            self.look_at_claims(site, vm);
+            self.check_claim_files(site, vm);
         }
     }
 
@@ -102,18 +102,18 @@ impl World {
             return;
         };
         let deadman = here.guard.as_ref().map(|guard| guard.deadman).unwrap_or_default();
-        if self.breaks(Break::GuardSleepsToo) {
-            return self.hold_guard(site, deadman.until_ms().saturating_sub(slept_ms));
+        if self.has_break(Break::GuardSleepsToo) {
+            return self.block_guard(site, deadman.until_ms().saturating_sub(slept_ms));
         }
-        if self.sites[site].guard_held_ms <= self.now_ms {
-            self.keep_deadline(site);
+        if self.sites[site].guard_blocked_until_ms <= self.now_ms {
+            self.enforce_deadline(site);
         }
     }
 
     /// Blocks the guard for this time.
-    pub fn hold_guard(&mut self, site: usize, for_ms: u64) {
+    pub fn block_guard(&mut self, site: usize, for_ms: u64) {
         if !self.sites[site].paused {
-            self.sites[site].guard_held_ms = self.now_ms + for_ms;
+            self.sites[site].guard_blocked_until_ms = self.now_ms + for_ms;
         }
     }
 
@@ -126,7 +126,7 @@ impl World {
     }
 
     /// The guard's child process, which may hang, checks whether a later claim for the VM exists.
-    fn look_at_claims(&mut self, site: usize, vm: VmId) {
+    fn check_claim_files(&mut self, site: usize, vm: VmId) {
         let Some(qemu) = self.sites[site].qemus.get(&vm) else {
             return;
         };
@@ -137,41 +137,43 @@ impl World {
         let highest = claims.and_then(|claims| claims.keys().next_back().copied());
         if highest.is_some_and(|highest| highest > qemu.incarnation) {
             let attempt = qemu.attempt;
-            let takes = self.rng.within(self.setup.delays.act);
-            self.after(takes, Event::GuardKills { site, vm, attempt });
+            let duration_ms = self.rng.in_range(self.setup.delays.action);
+            self.schedule_in(duration_ms, SimEvent::GuardKills { site, vm, attempt });
         }
     }
 
-    pub(super) fn guard_kills(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
-        let is_it = self.sites[site].living(vm).is_some_and(|qemu| qemu.attempt == attempt);
+    pub(super) fn on_guard_kill(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
+        let is_it = self.sites[site]
+            .live_qemu(vm)
+            .is_some_and(|qemu| qemu.attempt == attempt);
         if self.sites[site].guard.is_some() && is_it {
             self.check_kill(site, vm, "a higher claim");
-            self.kill_qemu(site, vm, Exit::Killed);
+            self.kill_qemu(site, vm, QemuExit::Killed);
         }
     }
 
-    pub fn kill_qemu(&mut self, site: usize, vm: VmId, how: Exit) {
-        let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(|qemu| qemu.lives()) else {
+    pub fn kill_qemu(&mut self, site: usize, vm: VmId, how: QemuExit) {
+        let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(|qemu| qemu.is_alive()) else {
             return;
         };
-        qemu.run = Run::Gone(how);
+        qemu.run = SimRunState::Gone(how);
         qemu.stopped = false;
         let (name, vm_name) = (self.sites[site].name.clone(), self.vm_name(vm));
-        self.fact(|| format!("{vm_name} ended on {name}: QEMU {}", how));
-        self.look_soon(site, 2);
+        self.log_fact(|| format!("{vm_name} ended on {name}: QEMU {}", how));
+        self.schedule_reconcile(site, 2);
     }
 
     /// A heartbeat counted: this only moves the deadline.
     pub fn extend_lease(&mut self, site: usize, epoch: Epoch, until_ms: u64) {
-        let is_held = self.sites[site].guard_held_ms > self.now_ms;
+        let is_held = self.sites[site].guard_blocked_until_ms > self.now_ms;
         let Some(guard) = self.sites[site].guard.as_mut().filter(|_| !is_held) else {
             return;
         };
         if guard.deadman.extend(epoch, until_ms).is_err() {
             return;
         }
-        self.guard_wakes(site);
-        if self.breaks(Break::GuardThawsByItself) {
+        self.schedule_guard_tick(site);
+        if self.has_break(Break::GuardThawsByItself) {
             let held: Vec<VmId> = self.sites[site]
                 .guard
                 .iter()
@@ -184,9 +186,10 @@ impl World {
     }
 
     /// Handles the server's order to thaw. Returns whether the guard did it.
-    pub fn guard_thaws(&mut self, site: usize, vm: VmId, epoch: Epoch) -> bool {
+    pub fn try_guard_thaw(&mut self, site: usize, vm: VmId, epoch: Epoch) -> bool {
         let local = self.local_ms(site);
-        let checks_epoch = !self.breaks(Break::ThawReadBeforeReopen) && !self.breaks(Break::ThawOrderWithoutEpoch);
+        let checks_epoch =
+            !self.has_break(Break::ThawReadBeforeReopen) && !self.has_break(Break::ThawOrderWithoutEpoch);
         let Some(guard) = &self.sites[site].guard else {
             return false;
         };
@@ -207,12 +210,12 @@ impl World {
         let local = self.local_ms(site);
         let here = &mut self.sites[site];
         let is_ahead = here.guard.as_ref().is_some_and(|guard| guard.deadman.may_thaw(local));
-        let Some(qemu) = here.qemus.get_mut(&vm).filter(|qemu| qemu.lives() && qemu.stopped) else {
+        let Some(qemu) = here.qemus.get_mut(&vm).filter(|qemu| qemu.is_alive() && qemu.stopped) else {
             return;
         };
         if is_ahead {
             qemu.stopped = false;
-            self.detail(|| format!("SIGCONT ({})", if is_ordered { "ordered" } else { "by itself" }));
+            self.log_detail(|| format!("SIGCONT ({})", if is_ordered { "ordered" } else { "by itself" }));
         }
     }
 }

@@ -10,58 +10,60 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::failover::uptimes::Uptimes;
-use plasmavmc_core::reconcile::{Doing, Holding, LaunchFailure, Local, Observed, Outcome, Sending};
-use plasmavmc_core::session::{HostSession, Rights, Step};
+use plasmavmc_core::reconcile::{
+    CommandOutcome, LaunchFailure, LeaseActivity, LocalVmState, MachineActivity, MachinePhase, TransferState,
+};
+use plasmavmc_core::session::{HostRights, HostSession, SessionStep};
 use plasmavmc_guard::deadman::Deadman;
 use plasmavmc_types::{
-    AttemptId, BootId, Epoch, Exit, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, VmId, Volume,
+    AttemptId, BootId, Epoch, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, QemuExit, VmId, Volume,
 };
 
 use crate::world::replicas::{Keeper, StartApproval, Storage};
 
 /// A clock with its own rate and offset.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
+pub struct HostClock {
     pub offset_ms: u64,
     pub rate_ppm: u64,
 }
 
-impl Clock {
+impl HostClock {
     pub fn at(self, now_ms: u64) -> u64 {
         self.offset_ms + now_ms * self.rate_ppm / 1_000_000
     }
 
     /// The real time that passes while this clock advances by `local_ms`, rounded up.
-    pub fn real(self, local_ms: u64) -> u64 {
+    pub fn to_real_ms(self, local_ms: u64) -> u64 {
         (local_ms * 1_000_000).div_ceil(self.rate_ppm.max(1))
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Run {
+pub enum SimRunState {
     Prelaunch,
     /// It waits for the memory of a migration, or has it. It holds no lock.
     Incoming {
         has_memory: bool,
     },
     /// It has sent its memory, and given up its locks.
-    Sent,
+    PostMigrate,
     Running,
     Paused(PauseCause),
     /// Its guest has powered off, but it still holds its locks.
     Shutdown,
-    Gone(Exit),
+    Gone(QemuExit),
 }
 
 /// A process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Qemu {
+pub struct SimQemu {
     pub attempt: AttemptId,
     pub incarnation: Incarnation,
     pub leased: bool,
     /// The number of the guard's last order about the lease.
-    pub lease_order: u64,
-    pub run: Run,
+    pub last_lease_request: u64,
+    pub run: SimRunState,
     /// Process state T: only SIGCONT from a guard ends it.
     pub stopped: bool,
     /// The server has paused it because of the lease.
@@ -70,7 +72,7 @@ pub struct Qemu {
     pub shared: bool,
     pub pid: u32,
     /// Which state of the guest it has. A guest that boots, or goes on after its memory was sent, gets a higher one.
-    pub memory: u64,
+    pub memory_version: u64,
     /// The time of the guest's last boot, in real time, and whether its agent is silent.
     pub booted_ms: u64,
     pub agent_is_silent: bool,
@@ -79,44 +81,48 @@ pub struct Qemu {
 }
 
 /// How long after its boot a guest's agent starts to answer.
-const AGENT_COMES_MS: u64 = 2000;
+const AGENT_STARTUP_MS: u64 = 2000;
 
-impl Qemu {
-    pub fn lives(&self) -> bool {
-        !matches!(self.run, Run::Gone(_))
+impl SimQemu {
+    pub fn is_alive(&self) -> bool {
+        !matches!(self.run, SimRunState::Gone(_))
     }
 
     pub fn has_lock(&self) -> bool {
-        self.shared && !matches!(self.run, Run::Gone(_) | Run::Incoming { .. } | Run::Sent)
+        self.shared
+            && !matches!(
+                self.run,
+                SimRunState::Gone(_) | SimRunState::Incoming { .. } | SimRunState::PostMigrate
+            )
     }
 
-    pub fn executes(&self) -> bool {
-        self.run == Run::Running && !self.stopped
+    pub fn is_executing(&self) -> bool {
+        self.run == SimRunState::Running && !self.stopped
     }
 
-    pub fn agent_answers(&self, now_ms: u64) -> bool {
-        self.executes() && !self.agent_is_silent && now_ms >= self.booted_ms + AGENT_COMES_MS
+    pub fn is_agent_responding(&self, now_ms: u64) -> bool {
+        self.is_executing() && !self.agent_is_silent && now_ms >= self.booted_ms + AGENT_STARTUP_MS
     }
 
     /// The state that the host agent sees.
-    pub fn observed(&self) -> Observed {
+    pub fn observed(&self) -> MachinePhase {
         match self.run {
-            Run::Gone(how) => Observed::Gone(how),
-            _ if self.stopped => Observed::Frozen,
-            _ if self.monitor_is_silent => Observed::Unreachable,
-            Run::Prelaunch | Run::Incoming { has_memory: false } => Observed::Prepared,
-            Run::Incoming { has_memory: true } => Observed::Paused(PauseCause::Asked),
-            Run::Paused(_) | Run::Sent if self.freeze_mark => Observed::Frozen,
-            Run::Running | Run::Sent => Observed::Running,
-            Run::Paused(cause) => Observed::Paused(cause),
-            Run::Shutdown => Observed::PoweredOff,
+            SimRunState::Gone(how) => MachinePhase::Exited(how),
+            _ if self.stopped => MachinePhase::Frozen,
+            _ if self.monitor_is_silent => MachinePhase::Unreachable,
+            SimRunState::Prelaunch | SimRunState::Incoming { has_memory: false } => MachinePhase::Prepared,
+            SimRunState::Incoming { has_memory: true } => MachinePhase::Paused(PauseCause::Requested),
+            SimRunState::Paused(_) | SimRunState::PostMigrate if self.freeze_mark => MachinePhase::Frozen,
+            SimRunState::Running | SimRunState::PostMigrate => MachinePhase::Running,
+            SimRunState::Paused(cause) => MachinePhase::Paused(cause),
+            SimRunState::Shutdown => MachinePhase::PoweredOff,
         }
     }
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Guard {
-    pub life: u64,
+pub struct SimGuard {
+    pub run_id: u64,
     pub deadman: Deadman,
     /// The VMs that it controls by the lease.
     pub leased: BTreeSet<VmId>,
@@ -125,22 +131,22 @@ pub struct Guard {
 
 /// A server's contact with the cluster.
 #[derive(Debug, Clone)]
-pub struct Contact {
+pub struct SessionDriver {
     /// The real code.
     pub session: HostSession,
     /// Its last instruction, and the number of the event that ends it.
-    pub step: Step,
-    pub awaits: u64,
+    pub step: SessionStep,
+    pub awaited_event: u64,
     /// The rights that the server uses: those of the session, unless a break changes them.
-    pub rights: Rights,
+    pub rights: HostRights,
     /// The applied index at the last heartbeat that counted, and at the last one of the previous session.
-    pub known_index: usize,
-    pub index_before: usize,
+    pub heartbeat_index: usize,
+    pub previous_session_index: usize,
 }
 
 /// A running action on a machine.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Work {
+pub enum VmWork {
     Launch {
         attempt: AttemptId,
         incarnation: Incarnation,
@@ -151,7 +157,7 @@ pub enum Work {
     },
     Send(plasmavmc_types::Migration),
     /// Lets a guest go on after a migration, at its destination or at its source.
-    GoOn {
+    ResumeAfterMigration {
         attempt: AttemptId,
     },
     /// Creates or deletes volumes; this is the resulting list.
@@ -163,98 +169,98 @@ pub enum Work {
         attempt: AttemptId,
     },
     /// Pauses or continues the guest.
-    Hold {
+    PauseOrResume {
         attempt: AttemptId,
-        goes_on: bool,
+        resume: bool,
     },
     Kill {
         attempt: AttemptId,
     },
-    Order {
-        ordered: Box<plasmavmc_core::reconcile::Ordered>,
+    Operation {
+        ordered: Box<plasmavmc_core::reconcile::CommandRequest>,
         /// The agent did not answer.
         is_refused: bool,
     },
-    Leave,
+    DepartureShutdown,
     Clear,
 }
 
 /// What a server knows about one VM.
 #[derive(Debug, Clone)]
-pub struct Entry {
-    pub has_machine: Option<AttemptId>,
+pub struct SimVmEntry {
+    pub machine_attempt: Option<AttemptId>,
     /// The existing process could not be adopted.
-    pub left_alone: bool,
-    pub doing: Option<(Doing, u64)>,
-    pub work: Option<Work>,
+    pub adoption_failed: bool,
+    pub activity: Option<(MachineActivity, u64)>,
+    pub work: Option<VmWork>,
     pub approval: StartApproval,
-    pub holding: Option<(Holding, u64)>,
+    pub lease_action: Option<(LeaseActivity, u64)>,
     pub thawing: Option<(Incarnation, Epoch, AttemptId)>,
     pub writing: Option<u64>,
     /// Whether the guard controls the machine by the lease, according to this server.
-    pub knows_leased: bool,
+    pub believed_leased: bool,
     pub lease_unsure: bool,
     /// The revision of the status that its transaction compares, and the highest such revision whose outcome is
     /// unknown.
-    pub compares_status: u64,
+    pub compared_status_revision: u64,
     pub unsettled_status: u64,
     pub claimed: Option<AttemptId>,
     pub launch_failed: Option<LaunchFailure>,
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
-    pub taken: Option<OperationId>,
-    pub outcome: Option<Outcome>,
+    pub accepted_operation: Option<OperationId>,
+    pub outcome: Option<CommandOutcome>,
     pub receives: Option<AttemptId>,
-    pub sending: Option<(OperationId, Sending)>,
+    pub sending: Option<(OperationId, TransferState)>,
     pub new_attempt: AttemptId,
     pub seen_revision: u64,
-    pub rests_until: u64,
+    pub backoff_until_ms: u64,
     pub failures: u32,
 }
 
-impl Entry {
+impl SimVmEntry {
     pub fn new(new_attempt: AttemptId) -> Self {
-        let empty = Local::empty(new_attempt);
+        let empty = LocalVmState::empty(new_attempt);
         Self {
-            has_machine: None,
-            left_alone: false,
-            doing: None,
+            machine_attempt: None,
+            adoption_failed: false,
+            activity: None,
             work: None,
             approval: StartApproval::Granted,
-            holding: None,
+            lease_action: None,
             thawing: None,
             writing: None,
-            knows_leased: false,
+            believed_leased: false,
             lease_unsure: false,
-            compares_status: 0,
+            compared_status_revision: 0,
             unsettled_status: 0,
-            claimed: empty.claimed,
+            claimed: empty.claimed_attempt,
             launch_failed: None,
             volumes: None,
-            taken: None,
+            accepted_operation: None,
             outcome: None,
             receives: None,
             sending: None,
             new_attempt,
             seen_revision: 0,
-            rests_until: 0,
+            backoff_until_ms: 0,
             failures: 0,
         }
     }
 
     pub fn is_idle(&self) -> bool {
-        let has_nothing = self.has_machine.is_none() && !self.left_alone;
-        has_nothing && self.doing.is_none() && self.writing.is_none() && self.holding.is_none()
+        let has_nothing = self.machine_attempt.is_none() && !self.adoption_failed;
+        has_nothing && self.activity.is_none() && self.writing.is_none() && self.lease_action.is_none()
     }
 }
 
 /// The process `plasmavmc-server`.
 #[derive(Debug, Clone)]
-pub struct Server {
-    pub life: u64,
+pub struct SimServer {
+    pub run_id: u64,
     /// In real time.
     pub began_ms: u64,
     /// The revision since which it has received every commit, and when it learned that, by its own clock.
-    pub listens: Option<(u64, u64)>,
+    pub listening_since: Option<(u64, u64)>,
     /// What other members report about the same, while this one leads.
     pub uptimes: Uptimes,
     /// The view is up to date, and running VMs are adopted.
@@ -262,22 +268,22 @@ pub struct Server {
     /// The index of the last applied commit, and of the last one sent to it.
     pub applied: usize,
     pub apply_until: usize,
-    pub heard: BTreeMap<HostId, u64>,
+    pub last_heartbeat_ms: BTreeMap<HostId, u64>,
     pub last_applied_ms: u64,
-    pub flowing_since_ms: u64,
+    pub applying_since_ms: u64,
     pub quorum_ms: Option<u64>,
     /// The term in which it believes to be the leader, and since when.
-    pub leads: Option<(u64, u64)>,
-    pub contact: Contact,
-    pub entries: BTreeMap<VmId, Entry>,
+    pub leadership: Option<(u64, u64)>,
+    pub contact: SessionDriver,
+    pub entries: BTreeMap<VmId, SimVmEntry>,
     pub keepers: BTreeMap<VmId, Keeper>,
-    pub looks_at: Option<u64>,
+    pub next_reconcile_ms: Option<u64>,
     /// The current round of the controller, and the number of missing answers.
     pub round: u64,
-    pub round_waits: usize,
+    pub pending_replies: usize,
     pub in_round: bool,
     /// The time of the controller's next pass, and whether something has changed since the last one.
-    pub controls_at: Option<u64>,
+    pub next_control_ms: Option<u64>,
     pub control_due: bool,
 }
 
@@ -296,34 +302,34 @@ pub struct Site {
     pub wall_skew_ms: u64,
     pub powered: bool,
     pub paused: bool,
-    pub clock: Clock,
+    pub clock: HostClock,
     pub instance: InstanceNonce,
     pub boot: BootId,
     /// Earlier boots of this machine.
-    pub past: Vec<(InstanceNonce, BootId)>,
-    pub server: Option<Server>,
-    pub guard: Option<Guard>,
+    pub past_boots: Vec<(InstanceNonce, BootId)>,
+    pub server: Option<SimServer>,
+    pub guard: Option<SimGuard>,
     /// Since when there is no guard, by the host's clock, and whether none can be started.
     pub guard_gone_ms: Option<u64>,
     pub guard_broken: bool,
     /// The guard does nothing before this time, even if something is due.
-    pub guard_held_ms: u64,
+    pub guard_blocked_until_ms: u64,
     /// Since when the host is suspended, by its clock.
     pub suspended_ms: Option<u64>,
-    pub qemus: BTreeMap<VmId, Qemu>,
+    pub qemus: BTreeMap<VmId, SimQemu>,
     pub storage: Storage,
     /// The last index that the member has applied and stored on its disk.
     pub applied: usize,
     /// The last index of the log on its disk, and the one at the time when the disk was copied.
     pub synced: usize,
-    pub copy: Option<usize>,
+    pub backup_index: Option<usize>,
     /// Its disk was set back to an old copy: it does nothing until it gets the data from the others.
     pub awaits_seed: bool,
     /// When it last heard from a leader, in real time.
-    pub leader_heard_ms: u64,
-    pub patience_ms: u64,
+    pub leader_contact_ms: u64,
+    pub election_timeout_ms: u64,
     /// Its slow disk delays every commit that it leads by this time.
-    pub slow_ms: u64,
+    pub commit_delay_ms: u64,
     /// It applies commits later by this time.
     pub lag_ms: u64,
     pub read_only: bool,
@@ -334,15 +340,15 @@ impl Site {
         self.powered && !self.paused && self.server.is_some()
     }
 
-    pub fn server_of(&mut self, life: u64) -> Option<&mut Server> {
-        self.server.as_mut().filter(|server| server.life == life)
+    pub fn server_for_run(&mut self, run_id: u64) -> Option<&mut SimServer> {
+        self.server.as_mut().filter(|server| server.run_id == run_id)
     }
 
-    pub fn executes(&self, vm: VmId) -> bool {
-        self.powered && !self.paused && self.qemus.get(&vm).is_some_and(Qemu::executes)
+    pub fn is_executing(&self, vm: VmId) -> bool {
+        self.powered && !self.paused && self.qemus.get(&vm).is_some_and(SimQemu::is_executing)
     }
 
-    pub fn living(&self, vm: VmId) -> Option<&Qemu> {
-        self.qemus.get(&vm).filter(|qemu| qemu.lives())
+    pub fn live_qemu(&self, vm: VmId) -> Option<&SimQemu> {
+        self.qemus.get(&vm).filter(|qemu| qemu.is_alive())
     }
 }

@@ -6,13 +6,13 @@
 pub mod check;
 mod control;
 mod event;
+pub mod external;
 mod guard;
 pub mod host;
 mod messages;
-pub mod outside;
 mod raft;
 pub mod replicas;
-mod setback;
+mod rollback;
 mod uptimes;
 
 use std::cmp::Reverse;
@@ -21,35 +21,35 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, Incarnation, InstanceNonce, Timings, VmId};
 
-pub use event::{Event, LeaseOrder, ThawOrder};
+pub use event::{LeaseRequest, SimEvent, ThawRequest};
 
 use crate::breaks::Break;
 use crate::ids;
-use crate::log::{Level, Log};
+use crate::log::{LogLevel, SimLog};
 use crate::rng::Rng;
-use crate::setup::{Disks, Setup, VmSetup, WALL_MS};
-use crate::store::{Outcome, Store};
+use crate::setup::{DiskSetup, START_WALL_MS, SimSetup, VmSetup};
+use crate::store::{SimStore, TxnOutcome};
 use crate::world::check::Checker;
-use crate::world::host::{Clock, Site};
+use crate::world::host::{HostClock, Site};
 
 #[derive(Debug)]
-struct Due(u64, u64, Event);
+struct ScheduledEvent(u64, u64, SimEvent);
 
-impl PartialEq for Due {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
         (self.0, self.1) == (other.0, other.1)
     }
 }
 
-impl Eq for Due {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Due {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Due {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.0, self.1).cmp(&(other.0, other.1))
     }
@@ -57,7 +57,7 @@ impl Ord for Due {
 
 /// Counters, for comparisons.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Counts {
+pub struct SimCounters {
     pub steps: u64,
     pub fences: u64,
     pub false_fences: u64,
@@ -76,7 +76,7 @@ pub struct Counts {
     pub accepted_losses: u64,
 }
 
-impl std::ops::AddAssign for Counts {
+impl std::ops::AddAssign for SimCounters {
     fn add_assign(&mut self, other: Self) {
         self.steps += other.steps;
         self.fences += other.fences;
@@ -97,9 +97,9 @@ impl std::ops::AddAssign for Counts {
 
 /// The shared pool: the claims, and the locks that dead hosts still hold.
 #[derive(Debug, Clone, Default)]
-pub struct Pool {
+pub struct SharedPool {
     pub claims: BTreeMap<VmId, BTreeMap<Incarnation, (HostId, InstanceNonce)>>,
-    pub held_until: BTreeMap<VmId, u64>,
+    pub locked_until: BTreeMap<VmId, u64>,
     /// VMs whose guests have written to their disks.
     pub written: BTreeSet<VmId>,
 }
@@ -107,33 +107,33 @@ pub struct Pool {
 #[derive(Debug)]
 pub struct World {
     pub now_ms: u64,
-    pub setup: Setup,
+    pub setup: SimSetup,
     pub rng: Rng,
     /// Separate random numbers, for features that must not change the other random choices.
-    pub side: Rng,
-    pub store: Store,
+    pub side_rng: Rng,
+    pub store: SimStore,
     pub sites: Vec<Site>,
     /// Links that drop messages, by sender and receiver.
-    pub cut: BTreeSet<(usize, usize)>,
-    pub pool: Pool,
-    pub log: Log,
-    pub check: Checker,
-    pub counts: Counts,
+    pub cut_links: BTreeSet<(usize, usize)>,
+    pub pool: SharedPool,
+    pub log: SimLog,
+    pub checker: Checker,
+    pub counts: SimCounters,
     pub healed: bool,
-    pub lives: u64,
+    pub last_run_id: u64,
     pub attempts: u64,
     pub operations: u64,
     pub pids: u32,
     /// Hosts on which the QEMU of a VM exits at once.
-    pub broken: BTreeSet<(usize, VmId)>,
-    queue: BinaryHeap<Reverse<Due>>,
-    order: u64,
+    pub failing_launches: BTreeSet<(usize, VmId)>,
+    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    sequence: u64,
 }
 
 impl World {
-    pub fn new(setup: Setup, keeps: Option<Level>) -> Self {
+    pub fn new(setup: SimSetup, log_level: Option<LogLevel>) -> Self {
         let mut view = ClusterView::default();
-        view.set(|config| config.timings = setup.timings);
+        view.edit_settings(|config| config.timings = setup.timings);
         for (index, host) in setup.hosts.iter().enumerate() {
             if let Some(record) = host
                 .record(index as u64 + 1)
@@ -148,28 +148,28 @@ impl World {
         let mut world = Self {
             now_ms: 0,
             rng,
-            side: Rng::new(setup.seed ^ 0xe1de),
-            store: Store::new(view),
+            side_rng: Rng::new(setup.seed ^ 0xe1de),
+            store: SimStore::new(view),
             sites: Vec::new(),
-            cut: BTreeSet::new(),
-            pool: Pool::default(),
-            log: Log::new(keeps),
-            check: Checker::default(),
-            counts: Counts::default(),
+            cut_links: BTreeSet::new(),
+            pool: SharedPool::default(),
+            log: SimLog::new(log_level),
+            checker: Checker::default(),
+            counts: SimCounters::default(),
             healed: false,
-            lives: 0,
+            last_run_id: 0,
             attempts: 0,
             operations: 0,
             pids: 100,
-            broken: BTreeSet::new(),
+            failing_launches: BTreeSet::new(),
             queue: BinaryHeap::new(),
-            order: 0,
+            sequence: 0,
             setup,
         };
         for index in 0..world.setup.hosts.len() {
             world.add_site(index);
         }
-        world.at(0, Event::Raft);
+        world.schedule_at(0, SimEvent::RaftTick);
         world
     }
 
@@ -189,39 +189,39 @@ impl World {
             wall_skew_ms: host.wall_skew_ms,
             powered: false,
             paused: false,
-            clock: Clock {
+            clock: HostClock {
                 offset_ms: 0,
                 rate_ppm: host.rate_ppm,
             },
             instance: ids::instance(0),
             boot: ids::boot(0),
-            past: Vec::new(),
+            past_boots: Vec::new(),
             server: None,
             guard: None,
             guard_gone_ms: None,
             guard_broken: false,
-            guard_held_ms: 0,
+            guard_blocked_until_ms: 0,
             suspended_ms: None,
             qemus: BTreeMap::new(),
             storage: Default::default(),
             applied: 0,
             synced: 0,
-            copy: None,
+            backup_index: None,
             awaits_seed: false,
-            leader_heard_ms: 0,
-            patience_ms: 0,
-            slow_ms: 0,
+            leader_contact_ms: 0,
+            election_timeout_ms: 0,
+            commit_delay_ms: 0,
             lag_ms: 0,
             read_only: false,
         };
-        site.patience_ms = self.rng.within(self.setup.delays.election);
+        site.election_timeout_ms = self.rng.in_range(self.setup.delays.election);
         self.sites.push(site);
         if host.clone_of.is_none() {
             self.power_on(index, 0);
         }
     }
 
-    pub fn breaks(&self, one: Break) -> bool {
+    pub fn has_break(&self, one: Break) -> bool {
         self.setup.breaks.has(one)
     }
 
@@ -230,34 +230,35 @@ impl World {
         self.store.at(self.sites[site].applied).view.timings()
     }
 
-    pub fn life(&mut self) -> u64 {
-        self.lives += 1;
-        self.lives
+    pub fn next_run_id(&mut self) -> u64 {
+        self.last_run_id += 1;
+        self.last_run_id
     }
 
     pub fn wall_ms(&self, site: usize) -> u64 {
-        WALL_MS + self.now_ms + self.sites[site].wall_skew_ms
+        START_WALL_MS + self.now_ms + self.sites[site].wall_skew_ms
     }
 
     pub fn local_ms(&self, site: usize) -> u64 {
         self.sites[site].clock.at(self.now_ms)
     }
 
-    pub fn at(&mut self, at_ms: u64, event: Event) {
-        self.order += 1;
-        self.queue.push(Reverse(Due(at_ms.max(self.now_ms), self.order, event)));
+    pub fn schedule_at(&mut self, at_ms: u64, event: SimEvent) {
+        self.sequence += 1;
+        self.queue
+            .push(Reverse(ScheduledEvent(at_ms.max(self.now_ms), self.sequence, event)));
     }
 
-    pub fn after(&mut self, in_ms: u64, event: Event) {
-        self.at(self.now_ms + in_ms, event);
+    pub fn schedule_in(&mut self, in_ms: u64, event: SimEvent) {
+        self.schedule_at(self.now_ms + in_ms, event);
     }
 
-    pub fn fact(&mut self, text: impl FnOnce() -> String) {
-        self.log.add(self.now_ms, Level::Fact, text);
+    pub fn log_fact(&mut self, text: impl FnOnce() -> String) {
+        self.log.add(self.now_ms, LogLevel::Fact, text);
     }
 
-    pub fn detail(&mut self, text: impl FnOnce() -> String) {
-        self.log.add(self.now_ms, Level::Detail, text);
+    pub fn log_detail(&mut self, text: impl FnOnce() -> String) {
+        self.log.add(self.now_ms, LogLevel::Detail, text);
     }
 
     fn vm_setup(&self, vm: VmId) -> Option<&VmSetup> {
@@ -271,10 +272,10 @@ impl World {
 
     pub fn has_local_disks(&self, vm: VmId) -> bool {
         self.vm_setup(vm)
-            .is_some_and(|vm| matches!(vm.disks, Disks::Local | Disks::Replicated))
+            .is_some_and(|vm| matches!(vm.disks, DiskSetup::Local | DiskSetup::Replicated))
     }
 
-    pub fn site_of(&self, host: HostId) -> usize {
+    pub fn site_index(&self, host: HostId) -> usize {
         self.sites.iter().position(|site| site.host == host).unwrap_or_default()
     }
 
@@ -286,80 +287,100 @@ impl World {
     /// Runs the next event and checks the invariants. `false` if there is no event left, or after a violation.
     pub fn step(&mut self, until_ms: u64) -> bool {
         let is_due = self.queue.peek().is_some_and(|Reverse(due)| due.0 <= until_ms);
-        if !is_due || !self.check.violations.is_empty() {
+        if !is_due || !self.checker.violations.is_empty() {
             return false;
         }
-        if let Some(Reverse(Due(at_ms, _, event))) = self.queue.pop() {
+        if let Some(Reverse(ScheduledEvent(at_ms, _, event))) = self.queue.pop() {
             self.now_ms = at_ms;
             self.counts.steps += 1;
-            self.happens(event);
-            self.check_now();
+            self.dispatch(event);
+            self.check_invariants();
         }
         true
     }
 
     pub fn run_until(&mut self, until_ms: u64) {
         while self.step(until_ms) {}
-        if self.check.violations.is_empty() {
+        if self.checker.violations.is_empty() {
             self.now_ms = until_ms;
         }
     }
 
-    fn happens(&mut self, event: Event) {
+    fn dispatch(&mut self, event: SimEvent) {
         if event.site().is_some_and(|site| self.sites[site].paused) {
-            let late = self.rng.within((5, 60));
-            return self.after(late, event);
+            let late = self.rng.in_range((5, 60));
+            return self.schedule_in(late, event);
         }
-        if let Some(free_ms) = event.guard_of().map(|site| self.sites[site].guard_held_ms)
+        if let Some(free_ms) = event.guard_site().map(|site| self.sites[site].guard_blocked_until_ms)
             && free_ms > self.now_ms
         {
-            return self.at(free_ms, event);
+            return self.schedule_at(free_ms, event);
         }
         match event {
-            Event::GuestIo { site, vm, attempt } => self.guest_io(site, vm, attempt),
-            Event::Raft => self.raft_tick(),
-            Event::Arrive(proposal) => self.arrive(proposal),
-            Event::Commit(proposal) => self.commit_due(proposal),
-            Event::Answered { proposal, outcome } => self.answered(proposal, outcome),
-            Event::Apply { site, life, upto } => self.apply(site, life, upto),
-            Event::ReadArrive(read) => self.read_arrives(read),
-            Event::ReadConfirm(read) => self.read_confirmed(read),
-            Event::ReadAnswer { read, index } => self.read_answered(read, index),
-            Event::StartServer { site } => self.start_server(site),
-            Event::Ready { site, life, index } => self.caught_up(site, life, index),
-            Event::Contact { site, life, number } => self.contact_due(site, life, number),
-            Event::Tick { site, life } => self.tick(site, life),
-            Event::Look { site, life } => self.look(site, life),
-            Event::GiveUpWrite { site, life, vm, number } => self.wrote(site, life, (vm, number), Outcome::Unknown),
-            Event::Work { site, life, vm, number } => self.work_done(site, life, vm, number),
-            Event::Frozen { site, vm, life, number } => self.qmp_stopped(site, vm, life, number),
-            Event::ThawOrder { site, order } => self.thaw_ordered(site, order),
-            Event::LeaseOrder { site, order } => self.lease_ordered(site, order),
-            Event::LeaseSet { site, order, done } => self.lease_set(site, order, done),
-            Event::GiveUpThaw { site, vm, life, number } => self.thaw_ended(site, life, vm, number),
-            Event::PowersOff { site, vm, attempt } => self.powers_off(site, vm, attempt),
-            Event::Control { site, life, term } => self.control(site, life, term),
-            Event::Plan {
+            SimEvent::GuestIo { site, vm, attempt } => self.guest_io(site, vm, attempt),
+            SimEvent::RaftTick => self.raft_tick(),
+            SimEvent::ProposalArrive(proposal) => self.on_proposal_arrival(proposal),
+            SimEvent::Commit(proposal) => self.try_commit(proposal),
+            SimEvent::ProposalResult { proposal, outcome } => self.on_proposal_result(proposal, outcome),
+            SimEvent::Apply { site, run_id, upto } => self.apply(site, run_id, upto),
+            SimEvent::ReadArrive(read) => self.on_read_arrival(read),
+            SimEvent::ReadConfirm(read) => self.confirm_read(read),
+            SimEvent::ReadResult { read, index } => self.on_read_result(read, index),
+            SimEvent::StartServer { site } => self.start_server(site),
+            SimEvent::Ready { site, run_id, index } => self.on_caught_up(site, run_id, index),
+            SimEvent::SessionTimer { site, run_id, number } => self.on_session_timer(site, run_id, number),
+            SimEvent::Tick { site, run_id } => self.tick(site, run_id),
+            SimEvent::Reconcile { site, run_id } => self.run_reconcile(site, run_id),
+            SimEvent::WriteTimeout {
                 site,
-                life,
+                run_id,
+                vm,
+                number,
+            } => self.on_write_result(site, run_id, (vm, number), TxnOutcome::Unknown),
+            SimEvent::WorkDone {
+                site,
+                run_id,
+                vm,
+                number,
+            } => self.finish_work(site, run_id, vm, number),
+            SimEvent::Frozen {
+                site,
+                vm,
+                run_id,
+                number,
+            } => self.on_qmp_stop(site, vm, run_id, number),
+            SimEvent::ThawRequest { site, request } => self.on_thaw_request(site, request),
+            SimEvent::LeaseRequest { site, request } => self.on_lease_request(site, request),
+            SimEvent::LeaseSet { site, request, done } => self.on_lease_result(site, request, done),
+            SimEvent::ThawTimeout {
+                site,
+                vm,
+                run_id,
+                number,
+            } => self.on_thaw_timeout(site, run_id, vm, number),
+            SimEvent::PowersOff { site, vm, attempt } => self.advance_power_off(site, vm, attempt),
+            SimEvent::Control { site, run_id, term } => self.begin_round(site, run_id, term),
+            SimEvent::Plan {
+                site,
+                run_id,
                 round,
                 index,
-            } => self.plan_when_applied(site, life, round, index),
-            Event::EndRound { site, life, round } => self.round_over(site, life, round),
-            Event::Listen { site, life } => self.listen(site, life),
-            Event::Listens {
+            } => self.plan_when_applied(site, run_id, round, index),
+            SimEvent::EndRound { site, run_id, round } => self.finish_round(site, run_id, round),
+            SimEvent::StartupRead { site, run_id } => self.send_startup_read(site, run_id),
+            SimEvent::StartupReadResult {
                 site,
-                life,
+                run_id,
                 index,
                 revision,
-            } => self.listens(site, life, index, revision),
-            Event::AskUptimes { site, life, term } => self.ask_uptimes(site, life, term),
-            Event::UptimeAsked(question) => self.uptime_asked(question),
-            Event::UptimeTold { question, revision } => self.uptime_told(question, revision),
-            Event::StartGuard { site } => self.start_guard(site),
-            Event::GuardTick { site, life } => self.guard_tick(site, life),
-            Event::GuardKills { site, vm, attempt } => self.guard_kills(site, vm, attempt),
-            Event::Outside(outside) => self.outside(outside),
+            } => self.on_startup_read(site, run_id, index, revision),
+            SimEvent::PollUptimes { site, run_id, term } => self.poll_uptimes(site, run_id, term),
+            SimEvent::UptimeRequest(query) => self.on_uptime_request(query),
+            SimEvent::UptimeResponse { query, revision } => self.on_uptime_response(query, revision),
+            SimEvent::StartGuard { site } => self.start_guard(site),
+            SimEvent::GuardTick { site, run_id } => self.guard_tick(site, run_id),
+            SimEvent::GuardKills { site, vm, attempt } => self.on_guard_kill(site, vm, attempt),
+            SimEvent::External(outside) => self.apply_external(outside),
         }
     }
 }

@@ -4,19 +4,19 @@
 //! notice until it hears of a later term, but it cannot commit anything. The new leader may commit or lose the
 //! proposals that the old one had accepted; their senders do not learn which.
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::breaks::Break;
-use crate::store::{By, Outcome, Reply, Txn};
+use crate::store::{ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 
 const TICK_MS: u64 = 100;
 
 impl World {
-    pub fn carries(&self, from: usize, to: usize) -> bool {
-        from == to || !self.cut.contains(&(from, to))
+    pub fn is_link_up(&self, from: usize, to: usize) -> bool {
+        from == to || !self.cut_links.contains(&(from, to))
     }
 
     pub fn connected(&self, a: usize, b: usize) -> bool {
-        self.carries(a, b) && self.carries(b, a)
+        self.is_link_up(a, b) && self.is_link_up(b, a)
     }
 
     pub fn voters(&self) -> usize {
@@ -34,35 +34,35 @@ impl World {
     fn has_votes(&self, member: usize) -> bool {
         let shortest = self.setup.delays.election.0;
         let votes = |site: &&crate::world::host::Site| {
-            let hears = self.now_ms < site.leader_heard_ms + shortest;
+            let hears = self.now_ms < site.leader_contact_ms + shortest;
             site.voter && site.is_up() && self.connected(member, site.index) && !hears
         };
         self.sites.iter().filter(votes).count() * 2 > self.voters()
     }
 
     pub(super) fn raft_tick(&mut self) {
-        self.after(TICK_MS, Event::Raft);
-        self.depose();
-        self.seed_who_waits();
+        self.schedule_in(TICK_MS, SimEvent::RaftTick);
+        self.depose_stale_leaders();
+        self.reseed_waiting_members();
         if let Some(leader) = self.store.leader.filter(|leader| self.sites[*leader].is_up()) {
             for member in 0..self.sites.len() {
-                if self.sites[member].is_up() && self.carries(leader, member) && !self.sites[leader].read_only {
-                    self.sites[member].leader_heard_ms = self.now_ms;
+                if self.sites[member].is_up() && self.is_link_up(leader, member) && !self.sites[leader].read_only {
+                    self.sites[member].leader_contact_ms = self.now_ms;
                     self.send_commits(leader, member);
                 }
             }
         }
-        let stands = |site: &crate::world::host::Site| {
+        let is_candidate = |site: &crate::world::host::Site| {
             site.voter
                 && site.is_up()
                 && !site.read_only
-                && self.now_ms >= site.leader_heard_ms + site.patience_ms
+                && self.now_ms >= site.leader_contact_ms + site.election_timeout_ms
                 && self.has_votes(site.index)
         };
         let candidates: Vec<usize> = self
             .sites
             .iter()
-            .filter(|site| stands(site))
+            .filter(|site| is_candidate(site))
             .map(|site| site.index)
             .collect();
         if let Some(candidate) = candidates.first().copied() {
@@ -73,26 +73,26 @@ impl World {
             let needed = self
                 .sites
                 .iter()
-                .map(|site| site.copy.unwrap_or(site.applied).min(site.applied));
-            self.store.forget_before(needed.min().unwrap_or(0));
+                .map(|site| site.backup_index.unwrap_or(site.applied).min(site.applied));
+            self.store.compact_before(needed.min().unwrap_or(0));
         }
     }
 
     /// A member that still believes to lead in an old term steps down when it hears from any other voter.
-    fn depose(&mut self) {
+    fn depose_stale_leaders(&mut self) {
         for member in 0..self.sites.len() {
-            let leads = self.sites[member].server.as_ref().and_then(|server| server.leads);
+            let leads = self.sites[member].server.as_ref().and_then(|server| server.leadership);
             let Some((term, _)) = leads.filter(|(term, _)| *term < self.store.term) else {
                 continue;
             };
             let hears = (0..self.sites.len()).any(|other| {
                 let site = &self.sites[other];
-                other != member && site.voter && site.is_up() && self.carries(other, member)
+                other != member && site.voter && site.is_up() && self.is_link_up(other, member)
             });
             if hears && let Some(server) = &mut self.sites[member].server {
-                server.leads = None;
+                server.leadership = None;
                 let name = self.sites[member].name.clone();
-                self.detail(|| format!("{name} leads no more (term {term})"));
+                self.log_detail(|| format!("{name} leads no more (term {term})"));
             }
         }
     }
@@ -102,86 +102,89 @@ impl World {
         self.store.leader = Some(member);
         let term = self.store.term;
         self.counts.elections += 1;
-        let patience = self.rng.within(self.setup.delays.election);
+        let election_timeout = self.rng.in_range(self.setup.delays.election);
         let local = self.local_ms(member);
         for other in 0..self.sites.len() {
-            if self.carries(member, other) {
-                self.sites[other].leader_heard_ms = self.now_ms;
+            if self.is_link_up(member, other) {
+                self.sites[other].leader_contact_ms = self.now_ms;
             }
         }
-        self.sites[member].patience_ms = patience;
+        self.sites[member].election_timeout_ms = election_timeout;
         let name = self.sites[member].name.clone();
-        self.fact(|| format!("{name} leads"));
-        self.forget_what_nobody_has(member);
-        self.settle_old(member, term);
-        let notes = self.foreign_notes(member);
+        self.log_fact(|| format!("{name} leads"));
+        self.truncate_lost_commits(member);
+        self.resolve_old_proposals(member, term);
+        let heartbeat_times = self.foreign_heartbeat_times(member);
         if let Some(server) = &mut self.sites[member].server {
-            let (site, life) = (member, server.life);
+            let (site, run_id) = (member, server.run_id);
             server.uptimes = Default::default();
-            server.leads = Some((term, local));
+            server.leadership = Some((term, local));
             server.in_round = false;
-            if let Some(notes) = notes {
-                server.heard = notes;
+            if let Some(heartbeat_times) = heartbeat_times {
+                server.last_heartbeat_ms = heartbeat_times;
             }
-            self.after(1, Event::AskUptimes { site, life, term });
+            self.schedule_in(1, SimEvent::PollUptimes { site, run_id, term });
         }
-        self.control_soon(member);
+        self.schedule_control(member);
     }
 
     /// With the break, a member uses the heartbeat times of another member instead of its own.
-    fn foreign_notes(&self, member: usize) -> Option<std::collections::BTreeMap<plasmavmc_types::HostId, u64>> {
-        if !self.breaks(Break::NotesEarly) {
+    fn foreign_heartbeat_times(
+        &self,
+        member: usize,
+    ) -> Option<std::collections::BTreeMap<plasmavmc_types::HostId, u64>> {
+        if !self.has_break(Break::NotesEarly) {
             return None;
         }
         let other = self.sites.iter().find(|site| site.index != member && site.is_up())?;
-        Some(other.server.as_ref()?.heard.clone())
+        Some(other.server.as_ref()?.last_heartbeat_ms.clone())
     }
 
     /// Commits or loses the proposals that earlier leaders had accepted.
-    fn settle_old(&mut self, leader: usize, term: u64) {
+    fn resolve_old_proposals(&mut self, leader: usize, term: u64) {
         let proposals = self.store.proposals.iter();
-        let old = proposals.filter(|(_, proposal)| proposal.taken.is_some_and(|(_, taken)| taken < term));
+        let old = proposals.filter(|(_, proposal)| proposal.accepted_by.is_some_and(|(_, taken)| taken < term));
         let old: Vec<u64> = old.map(|(id, _)| *id).collect();
         for id in old {
             let Some(proposal) = self.store.proposals.remove(&id) else {
                 continue;
             };
             if self.setup.delays.random && self.rng.percent(50) {
-                self.detail(|| format!("the new leader commits what the old one took: {}", proposal.txn.what));
+                self.log_detail(|| format!("the new leader commits what the old one took: {}", proposal.txn.label));
                 self.commit_now(leader, &proposal.txn);
             }
         }
     }
 
     /// Commits it if its compares hold. All reachable members apply it after a delay.
-    pub(super) fn commit_now(&mut self, leader: usize, txn: &Txn) -> Outcome {
+    pub(super) fn commit_now(&mut self, leader: usize, txn: &SimTxn) -> TxnOutcome {
         let before = self.store.newest().clone();
-        if let Some(revision) = self.is_retried(txn) {
-            return Outcome::Done(revision);
+        if let Some(revision) = self.retried_heartbeat_revision(txn) {
+            return TxnOutcome::Done(revision);
         }
         if !txn.change.holds_in(&before) {
-            self.detail(|| format!("raced: {}", txn.what));
-            return Outcome::Raced;
+            self.log_detail(|| format!("raced: {}", txn.label));
+            return TxnOutcome::Raced;
         }
         let revision = self.store.append(txn);
         self.check_commit(&before, txn, revision);
-        self.note_commit(&before, txn);
+        self.log_commit(&before, txn);
         for member in 0..self.sites.len() {
             if self.sites[member].is_up() && self.connected(leader, member) {
                 self.sites[member].synced = self.store.last();
                 self.send_commits(leader, member);
             }
         }
-        Outcome::Done(revision)
+        TxnOutcome::Done(revision)
     }
 
     /// If the break allows retries of heartbeats: one that is already stored counts again.
-    fn is_retried(&self, txn: &Txn) -> Option<u64> {
+    fn retried_heartbeat_revision(&self, txn: &SimTxn) -> Option<u64> {
         let (host, heartbeat) = txn
             .change
             .heartbeat
             .as_ref()
-            .filter(|_| self.breaks(Break::HeartbeatRetried))?;
+            .filter(|_| self.has_break(Break::HeartbeatRetried))?;
         let stored = self.store.newest().hosts.get(host)?.heartbeat.as_ref()?;
         (stored.value.sequence == heartbeat.sequence && stored.value.epoch == heartbeat.epoch)
             .then_some(stored.revision)
@@ -201,28 +204,28 @@ impl World {
             return;
         }
         server.apply_until = upto;
-        let life = server.life;
-        let late = if member == leader { 0 } else { self.rng.within(net) };
-        let mut in_ms = late + self.rng.within(apply) + self.sites[member].lag_ms;
+        let run_id = server.run_id;
+        let late = if member == leader { 0 } else { self.rng.in_range(net) };
+        let mut in_ms = late + self.rng.in_range(apply) + self.sites[member].lag_ms;
         if member != leader && self.rng.percent(self.setup.delays.late_percent) {
-            in_ms += self.rng.within(self.setup.delays.late) / 4;
+            in_ms += self.rng.in_range(self.setup.delays.late) / 4;
         }
-        self.after(
+        self.schedule_in(
             in_ms,
-            Event::Apply {
+            SimEvent::Apply {
                 site: member,
-                life,
+                run_id,
                 upto,
             },
         );
     }
 
     /// A member applies the commits that it received, and records whose heartbeats it heard.
-    pub(super) fn apply(&mut self, site: usize, life: u64, upto: usize) {
+    pub(super) fn apply(&mut self, site: usize, run_id: u64, upto: usize) {
         let local = self.local_ms(site);
-        let gap_ms = plasmavmc_core::failover::liveness::gap_ms(&self.timings(site));
+        let gap_ms = plasmavmc_core::failover::liveness::max_commit_gap_ms(&self.timings(site));
         let store = &self.store;
-        let Some(server) = self.sites[site].server_of(life) else {
+        let Some(server) = self.sites[site].server_for_run(run_id) else {
             return;
         };
         if upto <= server.applied {
@@ -232,46 +235,46 @@ impl World {
         for index in server.applied + 1..=upto {
             let commit = store.at(index);
             changed |= !commit.only_heartbeat;
-            if let Some(host) = commit.heartbeat_of {
-                server.heard.insert(host, local);
+            if let Some(host) = commit.heartbeat_host {
+                server.last_heartbeat_ms.insert(host, local);
             }
         }
         if local.saturating_sub(server.last_applied_ms) > gap_ms {
-            server.flowing_since_ms = local;
+            server.applying_since_ms = local;
         }
         server.last_applied_ms = local;
         server.applied = upto;
-        let leads = server.leads.is_some();
+        let leads = server.leadership.is_some();
         self.sites[site].applied = upto;
         self.sites[site].synced = upto.max(self.sites[site].synced);
         if changed {
-            self.look_soon(site, 1);
+            self.schedule_reconcile(site, 1);
             if leads {
-                self.control_soon(site);
+                self.schedule_control(site);
             }
         }
     }
 
     /// A leader's process has ended. Its accepted proposals wait for the next leader.
-    pub fn leader_gone(&mut self, site: usize) {
+    pub fn on_leader_exit(&mut self, site: usize) {
         if self.store.leader == Some(site) {
             self.store.leader = None;
         }
     }
 
-    pub fn propose_as_client(&mut self, txn: Txn) -> bool {
+    pub fn propose_as_client(&mut self, txn: SimTxn) -> bool {
         let Some(leader) = self.store.leader.filter(|leader| self.has_quorum(*leader)) else {
             return false;
         };
         if self.sites[leader].read_only {
             return false;
         }
-        debug_assert_eq!(txn.by, By::Client);
-        matches!(self.commit_now(leader, &txn), Outcome::Done(_))
+        debug_assert_eq!(txn.author, TxnAuthor::Client);
+        matches!(self.commit_now(leader, &txn), TxnOutcome::Done(_))
     }
 
-    pub(super) fn reply_of(&self, proposal: u64) -> Option<(usize, Reply)> {
+    pub(super) fn reply_target(&self, proposal: u64) -> Option<(usize, ReplyTo)> {
         let proposal = self.store.proposals.get(&proposal)?;
-        Some((proposal.asker?, proposal.reply))
+        Some((proposal.requester?, proposal.reply))
     }
 }

@@ -3,84 +3,84 @@
 //!
 //! The messages have their own random delays, so that the rest of a simulation is the same with and without them.
 
-use plasmavmc_core::failover::uptimes::{Uptimes, are_wanted};
+use plasmavmc_core::failover::uptimes::{Uptimes, needs_reports};
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::breaks::Break;
 
-const AGAIN_MS: u64 = 250;
-const APPLIED_AGAIN_MS: u64 = 10;
-const ANSWERS_WITHIN_MS: u64 = 700;
+const RETRY_INTERVAL_MS: u64 = 250;
+const APPLIED_POLL_INTERVAL_MS: u64 = 10;
+const RESPONSE_TIMEOUT_MS: u64 = 700;
 
 /// A request on its way, and its response.
 #[derive(Debug, Clone, Copy)]
-pub struct Question {
+pub struct UptimeQuery {
     pub from: usize,
-    pub life: u64,
+    pub run_id: u64,
     pub to: usize,
     /// By the clock of the sender.
-    pub asked_ms: u64,
+    pub sent_ms: u64,
 }
 
 impl World {
     /// The delay of such a message; `None` if it is lost.
-    fn word(&mut self, from: usize, to: usize) -> Option<u64> {
+    fn uptime_message_delay(&mut self, from: usize, to: usize) -> Option<u64> {
         let delays = self.setup.delays;
-        let is_lost = !self.healed && self.side.percent(delays.loss_percent);
-        if is_lost || !self.carries(from, to) {
+        let is_lost = !self.healed && self.side_rng.percent(delays.loss_percent);
+        if is_lost || !self.is_link_up(from, to) {
             return None;
         }
-        Some(self.side.within(delays.net))
+        Some(self.side_rng.in_range(delays.net))
     }
 
     /// Sends linearizable reads until one is answered.
-    pub(super) fn listen(&mut self, site: usize, life: u64) {
+    pub(super) fn send_startup_read(&mut self, site: usize, run_id: u64) {
         if self.sites[site]
-            .server_of(life)
-            .is_none_or(|server| server.listens.is_some())
+            .server_for_run(run_id)
+            .is_none_or(|server| server.listening_since.is_some())
         {
             return;
         }
-        self.after(AGAIN_MS, Event::Listen { site, life });
+        self.schedule_in(RETRY_INTERVAL_MS, SimEvent::StartupRead { site, run_id });
         let mut index = self.store.last();
-        if self.breaks(Break::ReplayCounts) {
+        if self.has_break(Break::ReplayCounts) {
             index = self.sites[site].applied;
         } else {
             let leader = self.store.leader.filter(|leader| self.has_quorum(*leader));
             let Some(leader) = leader.filter(|leader| self.connected(site, *leader)) else {
                 return;
             };
-            if self.word(site, leader).is_none() {
+            if self.uptime_message_delay(site, leader).is_none() {
                 return;
             }
         }
         let revision = self.store.at(index).view.revision;
-        let takes = self.side.within(self.setup.delays.net);
-        self.after(
-            takes,
-            Event::Listens {
+        let duration_ms = self.side_rng.in_range(self.setup.delays.net);
+        self.schedule_in(
+            duration_ms,
+            SimEvent::StartupReadResult {
                 site,
-                life,
+                run_id,
                 index,
                 revision,
             },
         );
     }
 
-    pub(super) fn listens(&mut self, site: usize, life: u64, index: usize, revision: u64) {
+    pub(super) fn on_startup_read(&mut self, site: usize, run_id: u64, index: usize, revision: u64) {
         let local = self.local_ms(site);
-        let Some(server) = self.sites[site].server_of(life) else {
+        let Some(server) = self.sites[site].server_for_run(run_id) else {
             return;
         };
         if server.applied >= index {
-            server.listens.get_or_insert((revision, local));
+            server.listening_since.get_or_insert((revision, local));
             return;
         }
-        self.after(
-            APPLIED_AGAIN_MS,
-            Event::Listens {
+        self.schedule_in(
+            APPLIED_POLL_INTERVAL_MS,
+            SimEvent::StartupReadResult {
                 site,
-                life,
+                run_id,
                 index,
                 revision,
             },
@@ -88,61 +88,63 @@ impl World {
     }
 
     /// The leader asks all others, once per heartbeat, as long as the answers could change a decision.
-    pub(super) fn ask_uptimes(&mut self, site: usize, life: u64, term: u64) {
-        let asked_ms = self.local_ms(site);
-        let Some(server) = self.sites[site].server_of(life) else {
+    pub(super) fn poll_uptimes(&mut self, site: usize, run_id: u64, term: u64) {
+        let sent_ms = self.local_ms(site);
+        let Some(server) = self.sites[site].server_for_run(run_id) else {
             return;
         };
-        if server.leads.is_none_or(|(leads, _)| leads != term) {
+        if server.leadership.is_none_or(|(leads, _)| leads != term) {
             server.uptimes = Uptimes::default();
             return;
         }
-        let (own, applied) = (server.listens.map(|(revision, _)| revision), server.applied);
-        let heartbeat_ms = self.sites[site].clock.real(self.setup.timings.heartbeat_ms);
-        self.after(heartbeat_ms, Event::AskUptimes { site, life, term });
-        if !are_wanted(&self.store.at(applied).view, own) {
+        let (own, applied) = (server.listening_since.map(|(revision, _)| revision), server.applied);
+        let heartbeat_ms = self.sites[site].clock.to_real_ms(self.setup.timings.heartbeat_ms);
+        self.schedule_in(heartbeat_ms, SimEvent::PollUptimes { site, run_id, term });
+        if !needs_reports(&self.store.at(applied).view, own) {
             return;
         }
         for to in 0..self.sites.len() {
             if to == site || self.sites[to].is_clone {
                 continue;
             }
-            let question = Question {
+            let query = UptimeQuery {
                 from: site,
-                life,
+                run_id,
                 to,
-                asked_ms,
+                sent_ms,
             };
-            if let Some(takes) = self.word(site, to) {
-                self.after(takes, Event::UptimeAsked(question));
+            if let Some(duration_ms) = self.uptime_message_delay(site, to) {
+                self.schedule_in(duration_ms, SimEvent::UptimeRequest(query));
             }
         }
     }
 
-    pub(super) fn uptime_asked(&mut self, question: Question) {
-        let Some(server) = self.sites[question.to].server.as_ref() else {
+    pub(super) fn on_uptime_request(&mut self, query: UptimeQuery) {
+        let Some(server) = self.sites[query.to].server.as_ref() else {
             return;
         };
-        let Some((revision, _)) = server.listens else { return };
-        if let Some(takes) = self.word(question.to, question.from) {
-            self.after(takes, Event::UptimeTold { question, revision });
+        let Some((revision, _)) = server.listening_since else {
+            return;
+        };
+        if let Some(duration_ms) = self.uptime_message_delay(query.to, query.from) {
+            self.schedule_in(duration_ms, SimEvent::UptimeResponse { query, revision });
         }
     }
 
-    pub(super) fn uptime_told(&mut self, question: Question, revision: u64) {
-        let Question {
+    pub(super) fn on_uptime_response(&mut self, query: UptimeQuery, revision: u64) {
+        let UptimeQuery {
             from,
-            life,
+            run_id,
             to,
-            asked_ms,
-        } = question;
+            sent_ms,
+        } = query;
         let (local, host) = (self.local_ms(from), self.sites[to].host);
-        let within_ms = ANSWERS_WITHIN_MS.min(self.setup.timings.heartbeat_ms);
-        if let Some(server) = self.sites[from].server_of(life)
-            && server.leads.is_some()
-            && local.saturating_sub(asked_ms) <= within_ms
+        let timeout_ms = RESPONSE_TIMEOUT_MS.min(self.setup.timings.heartbeat_ms);
+        if let Some(server) = self.sites[from].server_for_run(run_id)
+            && server.leadership.is_some()
+            && local.saturating_sub(sent_ms) <= timeout_ms
         {
-            server.uptimes.note(host, revision, asked_ms);
+            server.uptimes.record(host, revision, sent_ms);
         }
     }
 }

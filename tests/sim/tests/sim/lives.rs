@@ -1,12 +1,12 @@
 //! Lives from seeds: none may break a rule, and a replay is exact.
 
 use plasmavmc_sim::breaks::Break;
-use plasmavmc_sim::log::Level;
-use plasmavmc_sim::run::{Profile, catch, live, play};
+use plasmavmc_sim::log::LogLevel;
+use plasmavmc_sim::run::{FaultProfile, detect_break, simulate_seed, simulate_seeds};
 
 #[test]
 fn hundreds_of_seeds_break_no_rule() {
-    let (sum, failed) = play(1, 500, None);
+    let (sum, failed) = simulate_seeds(1, 500, None);
     assert!(failed.is_empty(), "{failed:#?}");
     let counts = sum.counts;
     let happened = [
@@ -25,7 +25,7 @@ fn hundreds_of_seeds_break_no_rule() {
 #[test]
 fn rules_of_a_second_line_are_not_missed_while_the_first_holds() {
     for helper in [Break::NoQmpStop, Break::NoAnswerTimeout] {
-        let caught = catch(1, 60, helper);
+        let caught = detect_break(1, 60, helper);
         assert!(!caught.caught, "{} alone breaks {:?}", helper.word(), caught.rule);
     }
 }
@@ -33,11 +33,11 @@ fn rules_of_a_second_line_are_not_missed_while_the_first_holds() {
 #[test]
 fn a_replay_is_exact() {
     for seed in [3, 6, 9, 17] {
-        let (first, world) = live(seed, None, Some(Level::Detail));
-        let (second, again) = live(seed, None, Some(Level::Detail));
+        let (first, world) = simulate_seed(seed, None, Some(LogLevel::Detail));
+        let (second, again) = simulate_seed(seed, None, Some(LogLevel::Detail));
         assert_eq!(world.log.lines, again.log.lines, "seed {seed}");
         assert_eq!(first.counts, second.counts, "seed {seed}");
-        let (silent, _) = live(seed, None, None);
+        let (silent, _) = simulate_seed(seed, None, None);
         assert_eq!(
             first.counts, silent.counts,
             "telling what happens changes it: seed {seed}"
@@ -48,11 +48,11 @@ fn a_replay_is_exact() {
 #[test]
 fn a_switch_that_reboots_makes_nobody_look_dead() {
     let gaps: Vec<u64> = (1..800)
-        .filter(|seed| Profile::of(*seed, None) == Profile::Gaps)
+        .filter(|seed| FaultProfile::for_seed(*seed, None) == FaultProfile::SwitchOutages)
         .collect();
     assert!(gaps.len() >= 30);
     for seed in gaps {
-        let (lived, _) = live(seed, None, None);
+        let (lived, _) = simulate_seed(seed, None, None);
         assert_eq!((lived.violations, lived.counts.fences), (Vec::new(), 0), "seed {seed}");
     }
 }
@@ -61,7 +61,7 @@ fn a_switch_that_reboots_makes_nobody_look_dead() {
 fn without_the_rule_of_gaps_live_hosts_are_fenced_in_masses() {
     let mut false_fences = 0;
     for seed in 1..30 {
-        let (lived, _) = live(seed, Some(Break::FenceAfterGap), None);
+        let (lived, _) = simulate_seed(seed, Some(Break::FenceAfterGap), None);
         false_fences += lived.counts.false_fences;
     }
     assert!(false_fences >= 20, "{false_fences}");
@@ -82,6 +82,11 @@ fn disabled_rules_of_replicas_lose_writes() {
         Break::QuitWithoutFlush,
         Break::OneDisk,
     ] {
-        assert_eq!(catch(1, 400, broken).rule, Some("no lost write"), "{}", broken.word());
+        assert_eq!(
+            detect_break(1, 400, broken).rule,
+            Some("no lost write"),
+            "{}",
+            broken.word()
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use plasmavmc_sim::scenario::{as_expected, files, parse, play};
+use plasmavmc_sim::scenario::{files, parse, render_with_log, run};
 
 fn directory() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scenarios"))
@@ -16,7 +16,7 @@ fn every_file_is_as_it_says() {
         let text = std::fs::read_to_string(&file).unwrap();
         let scenario = parse(&text).unwrap_or_else(|problem| panic!("{}: {problem}", file.display()));
         assert!(text.starts_with('#'), "{} does not say what it shows", file.display());
-        let played = play(&scenario);
+        let played = run(&scenario);
         assert_eq!(played.problem, None, "{}", file.display());
     }
 }
@@ -26,21 +26,16 @@ const CUT: &str = "# A cut.\nhosts h1 h2 h3\nvm a\nvm b\nat 5s cut h2\nend 9s\n"
 #[test]
 fn what_was_written_as_expected_passes_and_anything_else_fails() {
     let scenario = parse(CUT).unwrap();
-    let text = as_expected(&scenario, &play(&scenario).log);
-    assert_eq!(play(&parse(&text).unwrap()).problem, None, "{text}");
+    let text = render_with_log(&scenario, &run(&scenario).log);
+    assert_eq!(run(&parse(&text).unwrap()).problem, None, "{text}");
     let wrong = text.replace("end: a executes on h1", "end: a executes on h2");
-    assert!(play(&parse(&wrong).unwrap()).problem.unwrap().starts_with("expected"));
+    assert!(run(&parse(&wrong).unwrap()).problem.unwrap().starts_with("expected"));
     let late = text.replace("  7.", "  1.").replace("-8.", "-2.");
-    assert!(play(&parse(&late).unwrap()).problem.unwrap().starts_with("expected"));
+    assert!(run(&parse(&late).unwrap()).problem.unwrap().starts_with("expected"));
     let (shorter, _) = text.trim_end().rsplit_once('\n').unwrap();
-    assert!(
-        play(&parse(shorter).unwrap())
-            .problem
-            .unwrap()
-            .starts_with("unexpected")
-    );
+    assert!(run(&parse(shorter).unwrap()).problem.unwrap().starts_with("unexpected"));
     let longer = format!("{text}  9.0-9.0 h2 fenced\n");
-    assert!(play(&parse(&longer).unwrap()).problem.unwrap().starts_with("missing"));
+    assert!(run(&parse(&longer).unwrap()).problem.unwrap().starts_with("missing"));
 }
 
 #[test]

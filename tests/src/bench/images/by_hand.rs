@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::file::SEED;
 use plasmavmc_proto::api::Vm;
 
-use super::{DONE_WITHIN, ordered, until_ssh};
+use super::{DONE_TIMEOUT, ordered, until_ssh};
 use crate::bench::vms::bare_loop::arguments_of;
-use crate::lab::cluster::HostedCluster;
+use crate::lab::cluster::NamespaceCluster;
 use crate::lab::hosts::Program;
 
 const DISK: &str = "root.qcow2";
@@ -21,11 +21,11 @@ const OWN_TAP: &str = r#""ifname":"by-hand","script":"no","downscript":"no""#;
 const MAKE_TAP: &str = "ip tuntap add by-hand mode tap && \
                         ip link set by-hand master \"$(basename \"$(readlink /sys/class/net/pv*/master)\")\" up";
 /// A QEMU that does not like its arguments ends sooner than this, and no guest has booted by then.
-const REFUSES_WITHIN: Duration = Duration::from_millis(500);
+const REFUSES_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub struct ByHand<'a> {
-    cluster: &'a HostedCluster,
+    cluster: &'a NamespaceCluster,
     /// Its guest never executes, so another one can have its address. As long as it is there, the host has its network.
     model: Vm,
     /// The disk of the model, which nobody has written to.
@@ -37,7 +37,7 @@ pub struct ByHand<'a> {
 
 impl<'a> ByHand<'a> {
     /// There must be no other VM.
-    pub async fn prepare(cluster: &'a HostedCluster) -> Result<Self> {
+    pub async fn prepare(cluster: &'a NamespaceCluster) -> Result<Self> {
         let model = ordered(cluster, "model", &["--start-paused"]).await?;
         let directory = cluster.lab().directory().join("by-hand");
         std::fs::create_dir(&directory)?;
@@ -57,7 +57,9 @@ impl<'a> ByHand<'a> {
             has(&new) && has(OWN_TAP),
             "QEMU has other arguments than expected: {arguments:?}"
         );
-        let (is_made, said) = cluster.runs(0, "sh".as_ref(), &["-c", MAKE_TAP], DONE_WITHIN).await?;
+        let (is_made, said) = cluster
+            .run_program(0, "sh".as_ref(), &["-c", MAKE_TAP], DONE_TIMEOUT)
+            .await?;
         ensure!(is_made, "no tap was made: {said}");
         Ok(Self {
             cluster,
@@ -78,7 +80,7 @@ impl<'a> ByHand<'a> {
             .log("by-hand");
         let begun = Instant::now();
         let qemu = self.cluster.lab()[0].spawn(&program)?;
-        let refused = qemu.wait(REFUSES_WITHIN);
+        let refused = qemu.wait(REFUSES_TIMEOUT);
         ensure!(refused.is_none(), "QEMU ended: {}", qemu.log_tail(10));
         let answered = until_ssh(self.cluster, &self.model).await;
         let took = begun.elapsed();

@@ -23,18 +23,18 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
-use crate::lab::cluster::{Client, HostedCluster, bare, describe, pool_disk, run_tool, until};
-use crate::lab::figures::{millis, percentile, rounded};
+use crate::lab::cluster::{Client, NamespaceCluster, bare, describe, pool_disk, run_tool, until};
 use crate::lab::machine::debian_disk;
+use crate::lab::stats::{millis, percentile, rounded};
 
 const IMAGE: &str = "debian-12";
 /// The longest that a command may take.
-const DONE_WITHIN: Duration = Duration::from_secs(300);
+const DONE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The first boot of a whole distribution takes one to three minutes under TCG.
-const BOOTS_WITHIN: Duration = Duration::from_secs(360);
+const BOOTS_TIMEOUT: Duration = Duration::from_secs(360);
 const SSH_PORT: u16 = 22;
-const CONNECTS_WITHIN: Duration = Duration::from_secs(1);
-const GREETS_WITHIN: Duration = Duration::from_secs(10);
+const CONNECTS_TIMEOUT: Duration = Duration::from_secs(1);
+const GREETS_TIMEOUT: Duration = Duration::from_secs(10);
 /// cloud-init otherwise makes an RSA key, too, which takes a random time.
 const USER_DATA: &str = "#cloud-config\nssh_genkeytypes: [ed25519]\n";
 
@@ -50,7 +50,7 @@ pub type Figures = BTreeMap<&'static str, Value>;
 /// Runs everything and returns the figures by name.
 pub fn run(options: &Options) -> Result<Figures> {
     let [imports, clones, boots] = if options.quick { [3, 5, 1] } else { [9, 20, 3] };
-    let cluster = HostedCluster::build(1)?;
+    let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
         cluster.form().await?;
         let mut figures = Figures::new();
@@ -61,7 +61,7 @@ pub fn run(options: &Options) -> Result<Figures> {
     })
 }
 
-async fn measure_imports(cluster: &HostedCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
+async fn measure_imports(cluster: &NamespaceCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
     let directory = cluster.lab().directory();
     let disk = debian_disk()?.display().to_string();
     // Publishers compress their images, too.
@@ -113,7 +113,7 @@ async fn measure_imports(cluster: &HostedCluster, rounds: usize, figures: &mut F
 }
 
 /// The image has 3 GB, as its guests see it.
-async fn measure_clones(cluster: &HostedCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
+async fn measure_clones(cluster: &NamespaceCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
     let disk = Disk {
         image: IMAGE.to_owned(),
         ..pool_disk("default", "clone")
@@ -146,7 +146,7 @@ async fn created(client: &Client, disks: Vec<Disk>) -> Result<Duration> {
     Ok(took)
 }
 
-async fn measure_boots(cluster: &HostedCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
+async fn measure_boots(cluster: &NamespaceCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
     let by_hand = ByHand::prepare(cluster).await.context("preparing a QEMU")?;
     let client = cluster.client(0)?;
     let ours = async || {
@@ -193,14 +193,16 @@ async fn in_turn(
 }
 
 /// Types a command on the host.
-async fn typed(cluster: &HostedCluster, words: &[&str]) -> Result<()> {
-    let (is_done, said) = cluster.runs(0, &cluster.programs().cli, words, DONE_WITHIN).await?;
+async fn typed(cluster: &NamespaceCluster, words: &[&str]) -> Result<()> {
+    let (is_done, said) = cluster
+        .run_program(0, &cluster.programs().cli, words, DONE_TIMEOUT)
+        .await?;
     ensure!(is_done, "plasmavmc {}: {said}", words.join(" "));
     Ok(())
 }
 
 /// Types `vm create --image`, and returns the VM when it runs.
-async fn ordered(cluster: &HostedCluster, name: &str, more: &[&str]) -> Result<Vm> {
+async fn ordered(cluster: &NamespaceCluster, name: &str, more: &[&str]) -> Result<Vm> {
     let file = cluster.lab().directory().join("user-data");
     std::fs::write(&file, USER_DATA)?;
     let file = file.display().to_string();
@@ -220,14 +222,14 @@ async fn ordered(cluster: &HostedCluster, name: &str, more: &[&str]) -> Result<V
 }
 
 /// Waits until the SSH server at the address of a VM greets. The connections come from the host.
-async fn until_ssh(cluster: &HostedCluster, vm: &Vm) -> Result<()> {
+async fn until_ssh(cluster: &NamespaceCluster, vm: &Vm) -> Result<()> {
     let card = vm.spec.as_ref().and_then(|spec| spec.nics.first());
     let address: Ipv4Addr = card.context("the VM has no card")?.address.parse()?;
-    until("SSH to answer", BOOTS_WITHIN, async || {
-        let socket = cluster.lab()[0].on_network(TcpSocket::new_v4)??;
-        let mut guest = timeout(CONNECTS_WITHIN, socket.connect((address, SSH_PORT).into())).await??;
+    until("SSH to answer", BOOTS_TIMEOUT, async || {
+        let socket = cluster.lab()[0].run_in_netns(TcpSocket::new_v4)??;
+        let mut guest = timeout(CONNECTS_TIMEOUT, socket.connect((address, SSH_PORT).into())).await??;
         let mut greeting = [0; 4];
-        timeout(GREETS_WITHIN, guest.read_exact(&mut greeting)).await??;
+        timeout(GREETS_TIMEOUT, guest.read_exact(&mut greeting)).await??;
         ensure!(greeting == *b"SSH-", "it says {greeting:?}");
         anyhow::Ok(())
     })

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 const IN_FLIGHT: usize = 2;
 const GREETING: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The arguments of a running QEMU.
 pub fn arguments_of(pid: u32) -> Result<Vec<String>> {
@@ -75,6 +75,6 @@ async fn start(directory: PathBuf, arguments: &[String]) -> Result<Child> {
         if Instant::now() > deadline {
             bail!("a bare QEMU does not greet within {GREETING:?}");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }

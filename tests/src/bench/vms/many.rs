@@ -13,8 +13,8 @@ use plasmavmc_proto::api::{ListVmsRequest, RestartPolicy, Vm, WatchVmsRequest};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Figures, bare_loop};
-use crate::lab::cluster::{Client, Cluster, Node, bare, until};
-use crate::lab::figures::{cpu_time_of, millis, percentile, resident_mb_of, rounded};
+use crate::lab::cluster::{Client, LoopbackCluster, Node, bare, until};
+use crate::lab::stats::{millis, percentile, process_cpu_time, process_rss_mb, rounded};
 
 /// Concurrent requests, over all nodes.
 const IN_FLIGHT: usize = 12;
@@ -23,7 +23,7 @@ const CALM: Duration = Duration::from_secs(5);
 const IDLE: Duration = Duration::from_secs(20);
 const LISTS: usize = 50;
 
-pub async fn measure(cluster: &Cluster, count: usize, figures: &mut Figures) -> Result<()> {
+pub async fn measure(cluster: &LoopbackCluster, count: usize, figures: &mut Figures) -> Result<()> {
     let clients = cluster.nodes().iter().map(Node::client).collect::<Result<Vec<_>>>()?;
     let first = clients.first().context("a node")?;
     let sample = create(first, "sample".to_owned()).await?;
@@ -98,7 +98,7 @@ async fn list(clients: &[Client], count: usize, figures: &mut Figures) -> Result
 }
 
 /// The processor time and memory of the most expensive server while nothing happens.
-async fn idle(cluster: &Cluster, figures: &mut Figures) -> Result<()> {
+async fn idle(cluster: &LoopbackCluster, figures: &mut Figures) -> Result<()> {
     tokio::time::sleep(CALM).await;
     let pids: Vec<String> = cluster
         .nodes()
@@ -106,14 +106,17 @@ async fn idle(cluster: &Cluster, figures: &mut Figures) -> Result<()> {
         .filter_map(Node::pid)
         .map(|pid| pid.to_string())
         .collect();
-    let before = pids.iter().map(|pid| cpu_time_of(pid)).collect::<Result<Vec<_>>>()?;
+    let before = pids
+        .iter()
+        .map(|pid| process_cpu_time(pid))
+        .collect::<Result<Vec<_>>>()?;
     let watched = Instant::now();
     tokio::time::sleep(IDLE).await;
     let (mut most_cpu, mut most_rss) = (0.0_f64, 0.0_f64);
     for (pid, before) in pids.iter().zip(before) {
-        let busy = cpu_time_of(pid)?.saturating_sub(before);
+        let busy = process_cpu_time(pid)?.saturating_sub(before);
         most_cpu = most_cpu.max(100.0 * busy.as_secs_f64() / watched.elapsed().as_secs_f64());
-        most_rss = most_rss.max(resident_mb_of(pid)?);
+        most_rss = most_rss.max(process_rss_mb(pid)?);
     }
     eprintln!("a server while nothing happens: {most_rss:.1} MB, {most_cpu:.2} % of a processor");
     figures.insert("server_rss_mb", rounded(most_rss));
@@ -123,7 +126,7 @@ async fn idle(cluster: &Cluster, figures: &mut Figures) -> Result<()> {
 
 /// Kills a server, and one of its QEMUs while it is down. The server has recovered when it reports that QEMU's death
 /// and has taken over all other VMs.
-async fn readopt(cluster: &Cluster, vms: &[Vm], figures: &mut Figures) -> Result<()> {
+async fn readopt(cluster: &LoopbackCluster, vms: &[Vm], figures: &mut Figures) -> Result<()> {
     let node = cluster.nodes().first().context("a node")?;
     let share: Vec<&Vm> = vms.iter().filter(|vm| vm.host == node.name).collect();
     let (victim, others) = share.split_first().context("the first node has no VM")?;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::lab::cluster::{Cluster, Programs, Site};
+use crate::lab::cluster::{LoopbackCluster, Programs, Sandbox};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -33,13 +33,13 @@ pub async fn run(options: &Options) -> Result<Figures> {
     let count = options.vms.unwrap_or(if options.quick { 60 } else { 500 });
     let mut figures = Figures::new();
     // On the disk that contains the build, because the system's temporary directory may be in memory.
-    let site = Site::below(&default_scratch())?;
-    let cluster = Cluster::start_at(site, Programs::find()?, 3).await?;
+    let site = Sandbox::new_in(&default_scratch())?;
+    let cluster = LoopbackCluster::start_at(site, Programs::find()?, 3).await?;
     let measured = async {
         one::measure(&cluster, rounds, &mut figures).await.context("one VM")?;
         many::measure(&cluster, count, &mut figures).await.context("many VMs")
     };
-    measured.await.with_context(|| cluster.last_words())?;
+    measured.await.with_context(|| cluster.log_tails())?;
     Ok(figures)
 }
 

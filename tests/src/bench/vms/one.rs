@@ -10,13 +10,13 @@ use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskLocation, Display};
 use plasmavmc_types::DiskFormat;
 
 use super::Figures;
-use crate::lab::cluster::{Client, Cluster, bare, describe};
-use crate::lab::figures::{millis, percentile, rounded};
+use crate::lab::cluster::{Client, LoopbackCluster, bare, describe};
 use crate::lab::libvirt::{Libvirt, MEMORY_MB};
+use crate::lab::stats::{millis, percentile, rounded};
 
 const DISK_MB: u64 = 1024;
 
-pub async fn measure(cluster: &Cluster, rounds: usize, figures: &mut Figures) -> Result<()> {
+pub async fn measure(cluster: &LoopbackCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
     let directory = cluster.directory().join("one");
     std::fs::create_dir_all(&directory)?;
     let image = directory.join("disk.qcow2");
@@ -47,7 +47,7 @@ pub async fn measure(cluster: &Cluster, rounds: usize, figures: &mut Figures) ->
             let took = if side == 0 {
                 our_round(&follower, &request).await?
             } else {
-                peer.running_round().await?.0
+                peer.time_start_stop().await?.0
             };
             if round > 0 {
                 if side == 0 { &mut ours } else { &mut theirs }.push(took);
@@ -73,7 +73,7 @@ pub async fn measure(cluster: &Cluster, rounds: usize, figures: &mut Figures) ->
 }
 
 /// A node that does not lead: requests through it take one more hop.
-async fn follower(cluster: &Cluster) -> Result<Client> {
+async fn follower(cluster: &LoopbackCluster) -> Result<Client> {
     let leader = cluster.leader(&cluster.client(0)?).await?;
     cluster.others(leader).first().context("a follower")?.client()
 }

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::channel::{Channel, Incoming};
+use plasmavmc_kvm::channel::{Channel, ChannelEvent};
 
 use super::guest::{BETWEEN_LOOKS, COMMAND, ECHO_PORTS, Guest, UNREAD_BYTES, connected, until_seen};
 use super::{FLOW_RETURNS, Report};
 
 /// Every this many sessions, the listener is replaced, as by a restarted server.
-const LISTENER_EVERY: u64 = 5;
+const LISTENER_INTERVAL: u64 = 5;
 const INBOX_BYTES: usize = 1024 * 1024;
 /// A frame can be lost with its connection, so the request is repeated after this time.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ async fn reconnect_port(guest: &Guest, number: u64, wanted: u64) -> (u64, Vec<an
     for round in 0..=wanted {
         if round > 0 {
             // The ports have their turns at different rounds, so that one round has both kinds of ends.
-            let replaces = (number + round).is_multiple_of(LISTENER_EVERY);
+            let replaces = (number + round).is_multiple_of(LISTENER_INTERVAL);
             channel = match end_session(guest, &port, channel, replaces).await {
                 Ok(channel) => channel,
                 Err(error) => return (count, vec![error]),
@@ -168,9 +168,9 @@ async fn flood(guest: &Guest) -> Result<u64> {
     let mut kept = 0;
     while let Ok(Some(incoming)) = tokio::time::timeout(BETWEEN_LOOKS, channel.receive()).await {
         match incoming {
-            Incoming::Lost { bytes } => marked += bytes,
-            Incoming::Data(bytes) => kept += bytes.len() as u64,
-            Incoming::Connected | Incoming::Disconnected => {}
+            ChannelEvent::Lost { bytes } => marked += bytes,
+            ChannelEvent::Data(bytes) => kept += bytes.len() as u64,
+            ChannelEvent::Connected | ChannelEvent::Disconnected => {}
         }
     }
     ensure!(

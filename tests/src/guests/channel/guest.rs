@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use plasmavmc_kvm::channel::{Channel, ChannelOptions, Incoming};
-use plasmavmc_kvm::qga::{Agent, AgentOptions, Exec};
+use plasmavmc_kvm::channel::{Channel, ChannelEvent, ChannelOptions};
+use plasmavmc_kvm::qga::{AgentOptions, GuestExec, QgaClient};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -61,7 +61,7 @@ pub struct Image {
 
 pub struct Guest {
     qemu: Qemu,
-    pub agent: Agent,
+    pub agent: QgaClient,
     directory: TempDir,
 }
 
@@ -96,7 +96,7 @@ impl Guest {
                 let first = attach()?;
                 let qemu = spawn(image, directory.path())?;
                 while first
-                    .health(COMMAND)
+                    .ping(COMMAND)
                     .await
                     .is_err_and(|error| error.to_string().contains("not connected"))
                 {
@@ -129,7 +129,7 @@ impl Guest {
     /// Waits until the agent has answered.
     pub async fn answers(&self, within: Duration) -> Result<()> {
         let deadline = Instant::now() + within;
-        while let Err(error) = self.agent.health(COMMAND).await {
+        while let Err(error) = self.agent.ping(COMMAND).await {
             if Instant::now() >= deadline {
                 return Err(error).context("the agent did not come back");
             }
@@ -142,9 +142,9 @@ impl Guest {
     pub async fn shell(&self, script: &str) -> Result<()> {
         let outcome = self
             .agent
-            .exec(&Exec::new("/bin/sh").args(["-c", script]), COMMAND)
+            .exec(&GuestExec::new("/bin/sh").args(["-c", script]), COMMAND)
             .await?;
-        if outcome.end != plasmavmc_kvm::qga::ExecEnd::Exited(0) {
+        if outcome.end != plasmavmc_kvm::qga::ExecExit::Exited(0) {
             bail!("{script:?} ended with {outcome:?}");
         }
         Ok(())
@@ -206,13 +206,13 @@ impl Guest {
     }
 }
 
-fn attach(directory: &Path) -> Result<Agent> {
+fn attach(directory: &Path) -> Result<QgaClient> {
     let channel = Channel::listen(&directory.join("qga.sock"), ChannelOptions::default())?;
-    let sync_within = Duration::from_millis(1000);
-    Ok(Agent::attach(
+    let sync_timeout = Duration::from_millis(1000);
+    Ok(QgaClient::attach(
         channel,
         "the tortured guest",
-        AgentOptions { sync_within },
+        AgentOptions { sync_timeout },
     ))
 }
 
@@ -230,7 +230,7 @@ pub async fn until_seen(channel: &mut Channel, wanted: &str, within: Duration) -
     let read = async {
         while !seen.contains(wanted) {
             match channel.receive().await {
-                Some(Incoming::Data(bytes)) => seen.push_str(&String::from_utf8_lossy(&bytes)),
+                Some(ChannelEvent::Data(bytes)) => seen.push_str(&String::from_utf8_lossy(&bytes)),
                 Some(_) => {}
                 None => bail!("the channel has ended"),
             }

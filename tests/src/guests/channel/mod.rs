@@ -70,7 +70,7 @@ pub async fn run(options: &Options) -> Result<Report> {
     let image = Image {
         directory: match &options.guest {
             Some(directory) => directory.clone(),
-            None => crate::lab::machine::guest("micro")?,
+            None => crate::lab::machine::guest_dir("micro")?,
         },
         reporter: None,
     };

@@ -15,9 +15,9 @@ use super::guest::{BETWEEN_LOOKS, BOOT, Guest, Image, REPORTER, Start};
 use super::{Options, Report};
 use crate::bench::guests::{disk_with_agent, reported};
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const ANSWERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// A frozen guest does not notice its pause, so plasmavmc-agent sends its next report when it is due.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const AWAY: Duration = Duration::from_secs(2);
 
 const DOWN: &str = "touch /run/down; mv /bin/qemu-ga /bin/away; killall -9 qemu-ga; kill -9 $(cat /run/reporter)";
@@ -139,7 +139,7 @@ impl Both {
                 self.guest.shell("head -c 3000000 /dev/zero >/run/big").await?;
                 let delay_us = 1000 + 7919 * u64::from(round) % 150_000;
                 cut_answer(&self.guest, &format!("usleep {delay_us}; killall -9 qemu-ga")).await?;
-                self.guest.answers(ANSWERS_WITHIN).await?;
+                self.guest.answers(ANSWERS_TIMEOUT).await?;
                 self.soon(CUT_REPORT).await?;
                 started.await?;
                 self
@@ -167,9 +167,9 @@ impl Both {
     /// Both ends run from now on.
     async fn answer(&self, order: Order, begun: Instant) -> Result<Duration> {
         let since = Instant::now();
-        self.guest.answers(ANSWERS_WITHIN).await?;
+        self.guest.answers(ANSWERS_TIMEOUT).await?;
         let took = since.elapsed();
-        ensure!(took <= ANSWERS_WITHIN, "qemu-ga answered only after {took:?}");
+        ensure!(took <= ANSWERS_TIMEOUT, "qemu-ga answered only after {took:?}");
         // A server that was restarted knows no older reports.
         let is_new = matches!(
             order,
@@ -177,7 +177,7 @@ impl Both {
         );
         let after = if is_new { begun } else { since };
         let is_due_later = order == Order::Thawed;
-        let within = ANSWERS_WITHIN + if is_due_later { REPORT_EVERY } else { Duration::ZERO };
+        let within = ANSWERS_TIMEOUT + if is_due_later { REPORT_INTERVAL } else { Duration::ZERO };
         let report = timeout(within.saturating_sub(took), reported(&self.telemetry, after)).await;
         report.with_context(|| format!("plasmavmc-agent did not report within {within:?}"))??;
         Ok(if is_due_later { took } else { since.elapsed() })

@@ -3,37 +3,37 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use plasmavmc_kvm::guests::{Part, check, repair};
-use plasmavmc_kvm::machine::{Machine, Phase};
-use plasmavmc_types::Exit;
+use plasmavmc_kvm::guests::{GuestComponent, check, repair};
+use plasmavmc_kvm::machine::{Machine, QemuPhase};
+use plasmavmc_types::QemuExit;
 
 use super::{WITHOUT_CLOUD_INIT, root_disk, run_script, telemetry};
-use crate::lab::machine::{Place, debian, has_agent};
+use crate::lab::machine::{TestHost, debian, wait_for_agent};
 
 const STOP: Duration = Duration::from_secs(120);
 /// What breaks a part of a guest, and what mends it if that is not possible from outside.
-const BREAKS: [(Part, &str, &str); 5] = [
-    (Part::Service, "systemctl mask qemu-guest-agent", ""),
-    (Part::Shutdown, "systemctl mask poweroff.target", ""),
-    (Part::Systemd, "touch /lib/systemd/system/dbus.service", ""),
+const BREAKS: [(GuestComponent, &str, &str); 5] = [
+    (GuestComponent::Service, "systemctl mask qemu-guest-agent", ""),
+    (GuestComponent::Shutdown, "systemctl mask poweroff.target", ""),
+    (GuestComponent::Systemd, "touch /lib/systemd/system/dbus.service", ""),
     (
-        Part::Systemd,
+        GuestComponent::Systemd,
         "! systemd-run --wait --unit=wrong /bin/false",
         "systemctl reset-failed",
     ),
     (
-        Part::Package,
+        GuestComponent::Package,
         "mv /var/lib/dpkg/status /root && touch /var/lib/dpkg/status",
         "mv /root/status /var/lib/dpkg",
     ),
 ];
 
 pub async fn is_told_and_repaired() -> Result<()> {
-    let place = Place::new().await?;
+    let place = TestHost::new().await?;
     let disk = root_disk(&place).await?;
     let machine = place.launch(debian("debian", &disk, WITHOUT_CLOUD_INIT)?).await?;
     machine.cont().await?;
-    has_agent(&machine).await?;
+    wait_for_agent(&machine).await?;
     // Without a network, some units may have failed in this boot.
     run_script(&machine, "systemctl is-system-running --wait; systemctl reset-failed").await?;
     let healthy = broken(&machine).await;
@@ -57,12 +57,12 @@ pub async fn is_told_and_repaired() -> Result<()> {
     telemetry::is_installed_and_replaced(&machine, place.directory()).await?;
     machine.stop(STOP).await?;
     let phase = machine.state().borrow().phase;
-    ensure!(phase == Phase::Gone(Exit::Stopped), "{phase:?}");
+    ensure!(phase == QemuPhase::Gone(QemuExit::Stopped), "{phase:?}");
     place.ensure_empty().await
 }
 
-async fn broken(machine: &Machine) -> Vec<Part> {
+async fn broken(machine: &Machine) -> Vec<GuestComponent> {
     let health = check(machine).await;
     let parts = health.findings.keys().copied();
-    parts.filter(|part| health.broken(*part).is_some()).collect()
+    parts.filter(|part| health.problem(*part).is_some()).collect()
 }

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::machine::{Machine, Phase};
-use plasmavmc_types::{Exit, VmSpec};
+use plasmavmc_kvm::machine::{Machine, QemuPhase};
+use plasmavmc_types::{QemuExit, VmSpec};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{SOON, WITHOUT_CLOUD_INIT, exec, root_disk};
 use crate::lab::cluster::run_tool;
-use crate::lab::machine::{Place, debian, has_agent, said_of_disk, tells_of_repair};
+use crate::lab::machine::{TestHost, debian, disk_dmesg, mentions_fs_recovery, wait_for_agent};
 
 const STOP: Duration = Duration::from_secs(120);
 /// Where `cargo xtask guest-image debian` puts the superblock of the root file system, in bytes.
@@ -40,7 +40,7 @@ fn needs_recovery(disk: &Path, directory: &Path) -> Result<bool> {
 }
 
 pub async fn tells_a_kill_from_a_stop() -> Result<()> {
-    let place = Place::new().await?;
+    let place = TestHost::new().await?;
     let disk = root_disk(&place).await?;
     let spec = debian("debian", &disk, WITHOUT_CLOUD_INIT)?;
 
@@ -54,8 +54,8 @@ pub async fn tells_a_kill_from_a_stop() -> Result<()> {
     ensure!(needs_recovery(&disk, place.directory())?, "no journal after a kill");
 
     let second = started(&place, &spec).await?;
-    let said = said_of_disk(&second).await?;
-    ensure!(tells_of_repair(&said), "after a kill: {said}");
+    let said = disk_dmesg(&second).await?;
+    ensure!(mentions_fs_recovery(&said), "after a kill: {said}");
     let kept = second.agent().exec(&exec("/bin/cat", &["/root/kept"]), SOON).await?;
     ensure!(
         kept.stdout.bytes == b"kept\n",
@@ -64,7 +64,7 @@ pub async fn tells_a_kill_from_a_stop() -> Result<()> {
     write(&second).await?;
     second.stop(STOP).await?;
     let phase = second.state().borrow().phase;
-    ensure!(phase == Phase::Gone(Exit::Stopped), "{phase:?}");
+    ensure!(phase == QemuPhase::Gone(QemuExit::Stopped), "{phase:?}");
     ensure!(
         !needs_recovery(&disk, place.directory())?,
         "a journal after a graceful stop"
@@ -72,10 +72,10 @@ pub async fn tells_a_kill_from_a_stop() -> Result<()> {
     place.ensure_empty().await
 }
 
-async fn started(place: &Place, spec: &VmSpec) -> Result<Machine> {
+async fn started(place: &TestHost, spec: &VmSpec) -> Result<Machine> {
     let machine = place.launch(spec.clone()).await?;
     machine.cont().await?;
-    has_agent(&machine).await?;
+    wait_for_agent(&machine).await?;
     Ok(machine)
 }
 

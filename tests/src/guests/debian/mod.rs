@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::qga::{Exec, ExecEnd};
+use plasmavmc_kvm::qga::{ExecExit, GuestExec};
 use plasmavmc_types::DiskFormat;
 use serde::Serialize;
 
-use crate::lab::machine::{Place, debian_disk};
+use crate::lab::machine::{TestHost, debian_disk};
 
 const SOON: Duration = Duration::from_secs(20);
-const SCRIPT_WITHIN: Duration = Duration::from_secs(120);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(120);
 /// cloud-init would take half of each boot, and these tests are not about it. Without the host keys that it makes,
 /// the SSH server would fail, some seconds after the boot.
 const WITHOUT_CLOUD_INIT: &str = "cloud-init=disabled systemd.mask=ssh.service";
@@ -73,7 +73,7 @@ pub async fn run(options: &Options) -> Result<Report> {
 }
 
 /// A new disk for a guest, in its place.
-async fn root_disk(place: &Place) -> Result<PathBuf> {
+async fn root_disk(place: &TestHost) -> Result<PathBuf> {
     let clone = place.directory().join("root.qcow2");
     let images = QemuImg::find(None).await?;
     images
@@ -82,16 +82,16 @@ async fn root_disk(place: &Place) -> Result<PathBuf> {
     Ok(clone)
 }
 
-fn exec(path: &str, args: &[&str]) -> Exec {
-    Exec::new(path).args(args.iter().copied())
+fn exec(path: &str, args: &[&str]) -> GuestExec {
+    GuestExec::new(path).args(args.iter().copied())
 }
 
 /// Runs a script in the guest, which must succeed.
 async fn run_script(machine: &Machine, script: &str) -> Result<()> {
     let ran = machine
         .agent()
-        .exec(&exec("/bin/sh", &["-c", script]), SCRIPT_WITHIN)
+        .exec(&exec("/bin/sh", &["-c", script]), SCRIPT_TIMEOUT)
         .await?;
-    ensure!(ran.end == ExecEnd::Exited(0), "{script}: {ran:?}");
+    ensure!(ran.end == ExecExit::Exited(0), "{script}: {ran:?}");
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use plasmavmc_kvm::guests::{InstallError, Installed, install};
+use plasmavmc_kvm::guests::{InstallError, InstallOutcome, install};
 use plasmavmc_kvm::machine::Machine;
 
 use super::run_script;
@@ -22,33 +22,33 @@ pub async fn is_installed_and_replaced(machine: &Machine, directory: &Path) -> R
         std::fs::write(&path, program)?;
         anyhow::Ok(install(machine, &path).await)
     };
-    let check = async |program: &[u8], expected: Installed| {
+    let check = async |program: &[u8], expected: InstallOutcome| {
         let installed = offer(program).await??;
         ensure!(installed == expected, "{installed:?} and not {expected:?}");
         Ok(())
     };
     let is_taken_back = async || {
         let outcome = offer(SILENT.as_bytes()).await?;
-        ensure!(matches!(outcome, Err(InstallError::Silent)), "{outcome:?}");
+        ensure!(matches!(outcome, Err(InstallError::NoReport)), "{outcome:?}");
         Ok(())
     };
 
     is_taken_back().await?;
-    check(&first, Installed::New).await?;
+    check(&first, InstallOutcome::New).await?;
     let report = reported(&machine.channels().telemetry, Instant::now()).await?;
     ensure!(report.file_systems.iter().any(|disk| disk.path == "/"), "{report:?}");
-    check(&first, Installed::Already).await?;
+    check(&first, InstallOutcome::UpToDate).await?;
     run_script(machine, "systemctl stop plasmavmc-agent").await?;
-    check(&first, Installed::Restarted).await?;
-    check(&second, Installed::Replaced).await?;
+    check(&first, InstallOutcome::Restarted).await?;
+    check(&second, InstallOutcome::Replaced).await?;
 
     let outcome = offer(&first[..1000]).await?;
     ensure!(matches!(outcome, Err(InstallError::Guest(_))), "{outcome:?}");
     is_taken_back().await?;
-    check(&second, Installed::Already).await?;
+    check(&second, InstallOutcome::UpToDate).await?;
 
     run_script(machine, "systemctl mask --now plasmavmc-agent").await?;
     let outcome = offer(&first).await?;
-    ensure!(matches!(outcome, Ok(Installed::Skipped(_))), "{outcome:?}");
+    ensure!(matches!(outcome, Ok(InstallOutcome::Skipped(_))), "{outcome:?}");
     run_script(machine, "[ \"$(ls -A /usr/local/sbin)\" = plasmavmc-agent ]").await
 }

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::qga::{Exec, ExecEnd};
+use plasmavmc_kvm::qga::{ExecExit, GuestExec};
 use plasmavmc_net::vlan_batch;
 use plasmavmc_types::VlanId;
 
 use super::{SOON, WITHOUT_CLOUD_INIT, exec, root_disk};
-use crate::lab::machine::{Place, debian, has_agent};
+use crate::lab::machine::{TestHost, debian, wait_for_agent};
 
 const SPACES: [&str; 8] = ["alpha", "beta", "lamp", "tv", "plug", "camera", "door", "nas"];
 const CABLE: &str = "link add name eth0 netns alpha type veth peer name eth0 netns beta\n";
@@ -44,15 +44,15 @@ plug: lamp tv
 tv: lamp plug
 ";
 /// Python takes seconds to start under TCG.
-const HEARD_WITHIN: Duration = Duration::from_secs(60);
+const HEARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Guests hear those in their VLAN, on any host, and nobody else.
 pub async fn keep_guests_apart() -> Result<()> {
-    let place = Place::new().await?;
+    let place = TestHost::new().await?;
     let disk = root_disk(&place).await?;
     let machine = place.launch(debian("debian", &disk, WITHOUT_CLOUD_INIT)?).await?;
     machine.cont().await?;
-    has_agent(&machine).await?;
+    wait_for_agent(&machine).await?;
 
     let spaces = SPACES.map(|space| format!("netns add {space}\n")).concat();
     ip(&machine, &[], &(spaces + CABLE)).await?;
@@ -74,7 +74,7 @@ pub async fn keep_guests_apart() -> Result<()> {
     }
 
     let hearing = exec("/usr/bin/python3", &[&["-c", HEARING][..], &GROUPS].concat());
-    let heard = machine.agent().exec(&hearing, HEARD_WITHIN).await?;
+    let heard = machine.agent().exec(&hearing, HEARD_TIMEOUT).await?;
     ensure!(heard.stdout.bytes == HEARD.as_bytes(), "{heard:?}");
     machine.kill().await?;
     place.ensure_empty().await
@@ -82,11 +82,11 @@ pub async fn keep_guests_apart() -> Result<()> {
 
 /// Runs commands of `ip` in the guest.
 async fn ip(machine: &Machine, options: &[&str], batch: &str) -> Result<()> {
-    let run = Exec {
+    let run = GuestExec {
         input: batch.as_bytes().to_vec(),
         ..exec("/bin/ip", &[options, &["-batch", "-"]].concat())
     };
     let outcome = machine.agent().exec(&run, SOON).await?;
-    ensure!(outcome.end == ExecEnd::Exited(0), "{batch}{outcome:?}");
+    ensure!(outcome.end == ExecExit::Exited(0), "{batch}{outcome:?}");
     Ok(())
 }

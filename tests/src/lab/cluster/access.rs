@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use chainfire::transport::{ConnectOptions, connect};
-use plasmavmc_identity::{Authority, Fingerprint, Invitation, connects_to};
+use plasmavmc_identity::{Authority, Fingerprint, Invitation, pinned_client_config};
 use plasmavmc_proto::api::user_service_client::UserServiceClient;
 use plasmavmc_proto::api::{CreateUserRequest, Limits, Role, WhoAmIRequest};
 use plasmavmc_types::HostId;
@@ -30,23 +30,23 @@ pub fn channel(address: &str, tls: Option<Arc<ClientConfig>>) -> Result<Channel>
 }
 
 /// Trusts servers of the cluster with this fingerprint, and shows them a certificate of any authority.
-pub fn shows(server: Fingerprint, own: &Authority, host: HostId) -> Result<Arc<ClientConfig>> {
-    let own = own.host_tls(host, &[])?.connects;
-    let nobody = connects_to(server)?;
+pub fn tls_with_client_cert(server: Fingerprint, own: &Authority, host: HostId) -> Result<Arc<ClientConfig>> {
+    let own = own.host_tls(host, &[])?.client_config;
+    let nobody = pinned_client_config(server)?;
     let mut tls = ClientConfig::clone(&nobody);
     tls.client_auth_cert_resolver = Arc::clone(&own.client_auth_cert_resolver);
     Ok(Arc::new(tls))
 }
 
 /// What the cluster itself uses.
-pub fn cryptography() -> Result<Arc<CryptoProvider>> {
-    let any = connects_to(Authority::generate()?.fingerprint())?;
+pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
+    let any = pinned_client_config(Authority::generate()?.fingerprint())?;
     Ok(Arc::clone(any.crypto_provider()))
 }
 
 /// Whether a server accepts TLS 1.2. An error means that it did not say so.
 pub async fn accepts_tls12(address: &str) -> Result<bool> {
-    let config = ClientConfig::builder_with_provider(cryptography()?)
+    let config = ClientConfig::builder_with_provider(crypto_provider()?)
         .with_protocol_versions(&[&TLS12])?
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
@@ -64,29 +64,29 @@ pub async fn accepts_tls12(address: &str) -> Result<bool> {
 }
 
 /// Somebody who calls from another machine.
-pub struct Person {
+pub struct RemoteUser {
     pub channel: Channel,
     /// `None`: the certificate of the connection says who it is.
     pub bearer: Option<MetadataValue<Ascii>>,
 }
 
-impl Person {
+impl RemoteUser {
     /// Logs in at the first server of an invitation.
     pub fn new(invitation: &Invitation) -> Result<Self> {
         let server = invitation.servers.first().context("no server")?;
-        Self::at(server.as_str(), invitation)
+        Self::with_server(server.as_str(), invitation)
     }
 
     /// Logs in at this server.
-    pub fn at(server: &str, invitation: &Invitation) -> Result<Self> {
+    pub fn with_server(server: &str, invitation: &Invitation) -> Result<Self> {
         let (name, secret) = (&invitation.id, invitation.secret.reveal());
         Ok(Self {
-            channel: channel(server, Some(connects_to(invitation.authority)?))?,
+            channel: channel(server, Some(pinned_client_config(invitation.authority)?))?,
             bearer: Some(format!("Bearer {name}.{secret}").parse()?),
         })
     }
 
-    pub fn ask<T>(&self, message: T) -> Request<T> {
+    pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(bearer) = &self.bearer {
             request.metadata_mut().insert("authorization", bearer.clone());
@@ -95,9 +95,9 @@ impl Person {
     }
 
     /// Whom the cluster takes this person for.
-    pub async fn is(&self) -> Result<(String, Role), Status> {
+    pub async fn who_am_i(&self) -> Result<(String, Role), Status> {
         let mut users = UserServiceClient::new(self.channel.clone());
-        let seen = users.who_am_i(self.ask(WhoAmIRequest {})).await?.into_inner();
+        let seen = users.who_am_i(self.request(WhoAmIRequest {})).await?.into_inner();
         Ok((seen.name.clone(), seen.role()))
     }
 }

@@ -26,32 +26,32 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::node::CLUSTER_PORT;
-use super::{secure, until};
+use super::{tls, until};
 
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Long enough for calls that wait for a guest to boot under TCG on a busy machine.
-const CALL: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-const HEARTBEATS_WITHIN: Duration = Duration::from_secs(60);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client of one node.
 #[derive(Debug, Clone)]
 pub struct Client {
     channel: Channel,
     /// The connection to the port that other members use.
-    member: Channel,
+    member_channel: Channel,
 }
 
 impl Client {
     /// `authority`: the directory in which the host of the server keeps the authority of the cluster.
     pub fn new(address: &str, authority: &Path) -> Result<Self> {
-        Self::with_deadline(address, authority, CALL)
+        Self::with_timeout(address, authority, CALL_TIMEOUT)
     }
 
-    pub fn with_deadline(address: &str, authority: &Path, call: Duration) -> Result<Self> {
+    pub fn with_timeout(address: &str, authority: &Path, timeout: Duration) -> Result<Self> {
         let endpoint = |address: &str| {
             let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-            anyhow::Ok(endpoint.connect_timeout(CONNECT).timeout(call))
+            anyhow::Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout))
         };
         let (host, _) = address.rsplit_once(':').context("an address without a port")?;
         let api = endpoint(address)?;
@@ -59,9 +59,9 @@ impl Client {
             // Only clients on the same machine may connect without encryption.
             channel: match host.starts_with("127.") {
                 true => api.connect_lazy(),
-                false => secure::connect(&api, authority),
+                false => tls::connect(&api, authority),
             },
-            member: secure::connect(&endpoint(&format!("{host}:{CLUSTER_PORT}"))?, authority),
+            member_channel: tls::connect(&endpoint(&format!("{host}:{CLUSTER_PORT}"))?, authority),
         })
     }
 
@@ -107,7 +107,7 @@ impl Client {
     }
 
     /// Creates an invitation with which this many hosts can join.
-    pub async fn invitation(&self, uses: u32) -> Result<String, Status> {
+    pub async fn create_invitation(&self, uses: u32) -> Result<String, Status> {
         let request = CreateTokenRequest { valid_s: 600, uses };
         Ok(self.cluster().create_token(request).await?.into_inner().invitation)
     }
@@ -155,7 +155,7 @@ impl Client {
     }
 
     /// Creates a VM and waits until it runs.
-    pub async fn running(&self, mut request: CreateVmRequest) -> Result<Vm> {
+    pub async fn create_running(&self, mut request: CreateVmRequest) -> Result<Vm> {
         request.wait = true;
         let name = request.name.clone();
         let vm = self.create(request).await.with_context(|| format!("creating {name}"))?;
@@ -235,8 +235,8 @@ impl Client {
     /// Waits until this server receives the next heartbeat of a host. From then on the server has seen that host alive.
     pub async fn until_heartbeats(&self, host: &str) -> Result<()> {
         // A starting server first replays old heartbeats, which look like new ones.
-        until("it to listen", HEARTBEATS_WITHIN, async || {
-            let answer = NodeClient::new(self.member.clone())
+        until("it to listen", HEARTBEAT_TIMEOUT, async || {
+            let answer = NodeClient::new(self.member_channel.clone())
                 .listening(ListeningRequest {})
                 .await;
             let since = answer.map_err(|status| status.to_string())?.into_inner().since_revision;
@@ -244,10 +244,10 @@ impl Client {
         })
         .await?;
         let before = std::cell::Cell::new(0);
-        until(&format!("a heartbeat of {host}"), HEARTBEATS_WITHIN, async || {
+        until(&format!("a heartbeat of {host}"), HEARTBEAT_TIMEOUT, async || {
             let hosts = self.list_hosts().await.map_err(|status| status.to_string())?;
             let known = hosts.into_iter().find(|known| known.name == host);
-            let ago_ms = known.map(|known| known.last_heard_ms).unwrap_or_default();
+            let ago_ms = known.map(|known| known.heartbeat_age_ms).unwrap_or_default();
             if before.replace(ago_ms) > ago_ms {
                 Ok(())
             } else {
@@ -258,14 +258,14 @@ impl Client {
     }
 
     /// Waits until the VM is in a state, and returns it.
-    pub async fn until_state(&self, id: &str, state: vm::State, within: Duration) -> Result<Vm> {
-        self.until_vm(id, &format!("{id} to be {state:?}"), within, |vm| vm.state() == state)
+    pub async fn until_state(&self, id: &str, state: vm::State, timeout: Duration) -> Result<Vm> {
+        self.until_vm(id, &format!("{id} to be {state:?}"), timeout, |vm| vm.state() == state)
             .await
     }
 
     /// Waits until the VM meets a condition, and returns it.
-    pub async fn until_vm(&self, id: &str, what: &str, within: Duration, wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
-        until(what, within, async || {
+    pub async fn until_vm(&self, id: &str, what: &str, timeout: Duration, wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
+        until(what, timeout, async || {
             let vm = self.get(id).await.map_err(|status| status.to_string())?;
             if wanted(&vm) { Ok(vm) } else { Err(describe(&vm)) }
         })
@@ -273,10 +273,10 @@ impl Client {
     }
 
     /// Waits until an operation has ended, and returns it.
-    pub async fn until_ended(&self, id: &str, within: Duration) -> Result<Operation> {
-        until(&format!("operation {id} to end"), within, async || {
+    pub async fn until_finished(&self, id: &str, timeout: Duration) -> Result<Operation> {
+        until(&format!("operation {id} to end"), timeout, async || {
             let operation = self.operation(id).await.map_err(|status| status.to_string())?;
-            if has_ended(&operation) {
+            if is_finished(&operation) {
                 Ok(operation)
             } else {
                 Err(format!("{operation:?}"))
@@ -288,10 +288,10 @@ impl Client {
 
 /// Whether this many hosts form one cluster, are alive, and all vote. A new member does not vote at first, and if the
 /// cluster loses another member then, it may have no quorum.
-pub fn is_whole(status: &ClusterStatus, hosts: usize) -> bool {
+pub fn is_formed(status: &ClusterStatus, hosts: usize) -> bool {
     let all_vote = status.members.iter().all(|member| member.role != "learner");
     // A witness is not a host, and sends no heartbeats.
-    let is_alive = usize::try_from(status.hosts_alive + status.witnesses) == Ok(hosts)
+    let is_alive = usize::try_from(status.hosts_online + status.witnesses) == Ok(hosts)
         && status
             .members
             .iter()
@@ -299,7 +299,7 @@ pub fn is_whole(status: &ClusterStatus, hosts: usize) -> bool {
     status.has_quorum && status.members.len() == hosts && all_vote && is_alive
 }
 
-pub fn has_ended(operation: &Operation) -> bool {
+pub fn is_finished(operation: &Operation) -> bool {
     use operation::State;
     matches!(operation.state(), State::Done | State::Failed | State::Cancelled)
 }

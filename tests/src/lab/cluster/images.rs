@@ -13,24 +13,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Where the hosts of a lab reach a publisher: the address of the test in their network.
-pub const PUBLISHER: &str = "10.77.0.1:80";
+pub const PUBLISHER_ADDRESS: &str = "10.77.0.1:80";
 
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// The time between two bytes of a slow download.
-const PAUSE: Duration = Duration::from_millis(20);
+const SLOW_BYTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a program in a directory until it ends.
 pub fn run_tool(program: &str, arguments: &[&str], directory: &Path) -> Result<()> {
     let output = Command::new(program).args(arguments).current_dir(directory).output();
     let output = output.with_context(|| format!("running {program}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} {arguments:?}: {stderr}");
     Ok(())
 }
 
 /// Makes a directory with a small image for each name, and returns it.
-pub fn small_images(below: &Path, names: &[&str]) -> Result<PathBuf> {
-    let directory = below.join("publisher");
+pub fn small_images(parent: &Path, names: &[&str]) -> Result<PathBuf> {
+    let directory = parent.join("publisher");
     std::fs::create_dir_all(&directory)?;
     // Images of the same size would be the same file.
     for (size_mb, name) in (8..).zip(names) {
@@ -40,11 +40,11 @@ pub fn small_images(below: &Path, names: &[&str]) -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// The entry for a file of [`PUBLISHER`] in a host's list of images.
-pub fn offer(name: &str, file: &str) -> String {
+/// The entry for a file of [`PUBLISHER_ADDRESS`] in a host's list of images.
+pub fn catalogue_entry(name: &str, file: &str) -> String {
     format!(
         "[[image]]\nname = {name:?}\ntitle = {name:?}\nuser = \"debian\"\nformat = \"qcow2\"\n\
-         url = \"http://{PUBLISHER}/{file}\"\nchecksums = \"http://{PUBLISHER}/SHA512SUMS\"\n"
+         url = \"http://{PUBLISHER_ADDRESS}/{file}\"\nchecksums = \"http://{PUBLISHER_ADDRESS}/SHA512SUMS\"\n"
     )
 }
 
@@ -52,7 +52,7 @@ pub fn offer(name: &str, file: &str) -> String {
 #[derive(Debug)]
 pub struct Publisher {
     address: SocketAddr,
-    _serves: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Publisher {
@@ -65,12 +65,12 @@ impl Publisher {
         let serves = async move {
             while let Ok((stream, _)) = listener.accept().await {
                 // Clients that are killed or cancel a download disconnect.
-                let _ = answer(stream, &directory).await;
+                let _ = handle_request(stream, &directory).await;
             }
         };
         Ok(Self {
             address,
-            _serves: AbortOnDropHandle::new(tokio::spawn(serves)),
+            _task: AbortOnDropHandle::new(tokio::spawn(serves)),
         })
     }
 
@@ -81,7 +81,7 @@ impl Publisher {
 
 /// Answers one request. The second half of a file whose name begins with `slow` takes longer than any test, unless a
 /// client has the beginning already and asks only for the rest.
-async fn answer(mut stream: TcpStream, directory: &Path) -> Result<()> {
+async fn handle_request(mut stream: TcpStream, directory: &Path) -> Result<()> {
     let (name, from) = read_request(&mut stream).await?;
     let mut file = File::open(directory.join(&name)).await?;
     let bytes = file.metadata().await?.len();
@@ -98,11 +98,11 @@ async fn answer(mut stream: TcpStream, directory: &Path) -> Result<()> {
     stream.write_all(head.as_bytes()).await?;
     let is_slow = from == 0 && name.starts_with("slow");
     let at_once = if is_slow { rest / 2 } else { rest };
-    let mut file = BufReader::with_capacity(PIECE_BYTES, file);
+    let mut file = BufReader::with_capacity(CHUNK_BYTES, file);
     copy_buf(&mut (&mut file).take(at_once), &mut stream).await?;
     while let Ok(byte) = file.read_u8().await {
         // This waits for nothing: tests need a publisher that sends slowly.
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(SLOW_BYTE_INTERVAL).await;
         stream.write_u8(byte).await?;
     }
     Ok(())

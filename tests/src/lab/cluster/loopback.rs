@@ -10,39 +10,45 @@ use plasmavmc_proto::api::{ListImagesRequest, host};
 use rand::RngExt;
 
 use super::client::Client;
-use super::formation::WHOLE;
+use super::formation::FORMATION_TIMEOUT;
 use super::node::{API_PORT, CLUSTER_PORT, SPARE_POOL};
-use super::{Node, Programs, Site, formation, until};
+use super::{Node, Programs, Sandbox, formation, until};
 
 /// The servers of one cluster. Dropping it ends all of them.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct LoopbackCluster {
     // Dropped in this order: first the servers, then everything else that runs in the directory.
     nodes: Vec<Node>,
     programs: Programs,
-    site: Site,
+    sandbox: Sandbox,
 }
 
-impl Cluster {
+impl LoopbackCluster {
     /// Founds a cluster and waits until all members agree.
     pub async fn start(size: usize) -> Result<Self> {
-        Self::start_at(Site::new()?, Programs::find()?, size).await
+        Self::start_at(Sandbox::new()?, Programs::find()?, size).await
     }
 
     /// Plans a cluster without starting anything.
-    pub fn plan_at(site: Site, programs: Programs, size: usize) -> Result<Self> {
+    pub fn prepare_at(sandbox: Sandbox, programs: Programs, size: usize) -> Result<Self> {
         let network = free_network(size)?;
-        let plan = |number| Node::plan(&format!("h{number}"), &format!("{network}.{number}"), site.directory());
+        let plan = |number| {
+            Node::new(
+                &format!("h{number}"),
+                &format!("{network}.{number}"),
+                sandbox.directory(),
+            )
+        };
         Ok(Self {
             nodes: (1..=size).map(plan).collect(),
             programs,
-            site,
+            sandbox,
         })
     }
 
-    pub async fn start_at(site: Site, programs: Programs, size: usize) -> Result<Self> {
-        let cluster = Self::plan_at(site, programs, size)?;
-        cluster.form().await.with_context(|| cluster.last_words())?;
+    pub async fn start_at(sandbox: Sandbox, programs: Programs, size: usize) -> Result<Self> {
+        let cluster = Self::prepare_at(sandbox, programs, size)?;
+        cluster.form().await.with_context(|| cluster.log_tails())?;
         Ok(cluster)
     }
 
@@ -53,9 +59,9 @@ impl Cluster {
     }
 
     /// Waits until every node reports the complete cluster.
-    pub async fn until_all_whole(&self) -> Result<()> {
+    pub async fn until_all_formed(&self) -> Result<()> {
         for node in &self.nodes {
-            formation::until_whole(node, self.nodes.len()).await?;
+            formation::until_formed(node, self.nodes.len()).await?;
         }
         Ok(())
     }
@@ -68,12 +74,12 @@ impl Cluster {
         &self.programs
     }
 
-    pub fn site(&self) -> &Site {
-        &self.site
+    pub fn sandbox(&self) -> &Sandbox {
+        &self.sandbox
     }
 
     pub fn directory(&self) -> &Path {
-        self.site.directory()
+        self.sandbox.directory()
     }
 
     /// A client of the node with that number, counted from 0.
@@ -88,22 +94,22 @@ impl Cluster {
     }
 
     /// The node of the host with this name.
-    pub fn node_called(&self, name: &str) -> Result<&Node> {
+    pub fn node_by_name(&self, name: &str) -> Result<&Node> {
         let found = self.nodes.iter().find(|node| node.name == name);
         found.with_context(|| format!("no node is called {name:?}"))
     }
 
     /// All nodes except one.
-    pub fn others(&self, than: &Node) -> Vec<&Node> {
-        self.nodes.iter().filter(|node| node.name != than.name).collect()
+    pub fn others(&self, except: &Node) -> Vec<&Node> {
+        self.nodes.iter().filter(|node| node.name != except.name).collect()
     }
 
-    /// The leader according to `asked`.
-    pub async fn leader(&self, asked: &Client) -> Result<&Node> {
-        let status = asked.status().await?;
+    /// The leader according to `client`.
+    pub async fn leader(&self, client: &Client) -> Result<&Node> {
+        let status = client.status().await?;
         let member = status.members.iter().find(|member| member.role == "leader");
         let name = member.map_or(status.leader.as_str(), |member| member.name.as_str());
-        self.node_called(name)
+        self.node_by_name(name)
     }
 
     /// Restarts a server on its directory. Returns the time of the start.
@@ -114,10 +120,10 @@ impl Cluster {
     }
 
     /// Waits until a node answers.
-    pub async fn until_serves(&self, node: &Node) -> Result<Client> {
+    pub async fn until_serving(&self, node: &Node) -> Result<Client> {
         let client = node.client()?;
-        until(&format!("{} to serve", node.name), WHOLE, async || {
-            if let Some(end) = node.ended_by_itself() {
+        until(&format!("{} to serve", node.name), FORMATION_TIMEOUT, async || {
+            if let Some(end) = node.unexpected_exit() {
                 return Err(end);
             }
             let status = client.status().await.map_err(|status| status.to_string())?;
@@ -131,13 +137,19 @@ impl Cluster {
         Ok(client)
     }
 
-    /// Waits until `asked` reports a state for a host.
-    pub async fn until_host(&self, asked: &Client, name: &str, wanted: host::State, within: Duration) -> Result<()> {
-        until(&format!("host {name} to be {wanted:?}"), within, async || {
-            let hosts = asked.list_hosts().await.map_err(|status| status.to_string())?;
+    /// Waits until `client` reports a state for a host.
+    pub async fn until_host_state(
+        &self,
+        client: &Client,
+        name: &str,
+        expected: host::State,
+        timeout: Duration,
+    ) -> Result<()> {
+        until(&format!("host {name} to be {expected:?}"), timeout, async || {
+            let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
             let host = hosts.into_iter().find(|host| host.name == name);
             match host {
-                Some(host) if host.state() == wanted => Ok(()),
+                Some(host) if host.state() == expected => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })
@@ -146,24 +158,24 @@ impl Cluster {
 
     /// Waits until nothing is left after all VMs and images were deleted: no processes, runtime directories, volumes or
     /// operations.
-    pub async fn until_no_debris(&self, asked: &Client, within: Duration) -> Result<()> {
-        until("no debris", within, async || {
-            let left = self.debris(asked).await.map_err(|error| format!("{error:#}"))?;
+    pub async fn until_no_leftovers(&self, client: &Client, timeout: Duration) -> Result<()> {
+        until("no debris", timeout, async || {
+            let left = self.leftovers(client).await.map_err(|error| format!("{error:#}"))?;
             if left.is_empty() { Ok(()) } else { Err(left.join("; ")) }
         })
         .await
     }
 
-    pub(crate) async fn debris(&self, asked: &Client) -> Result<Vec<String>> {
+    pub(crate) async fn leftovers(&self, client: &Client) -> Result<Vec<String>> {
         let mut left: Vec<String> = Vec::new();
-        left.extend(asked.list().await?.iter().map(super::client::describe));
-        let operations = asked.open_operations().await?;
+        left.extend(client.list().await?.iter().map(super::client::describe));
+        let operations = client.open_operations().await?;
         left.extend(operations.iter().map(|operation| format!("open: {operation:?}")));
-        let images = asked.images().list_images(ListImagesRequest::default()).await?;
+        let images = client.images().list_images(ListImagesRequest::default()).await?;
         let images = images.into_inner().images.into_iter();
         left.extend(images.map(|image| format!("image {}", image.name)));
         for node in &self.nodes {
-            let qemus = self.site.qemus(node.dir());
+            let qemus = self.sandbox.qemus(node.dir());
             left.extend(qemus.iter().map(|pid| format!("{}: QEMU {pid:?}", node.name)));
             for directory in [node.dir().join("run/vms"), node.pool("default"), node.pool(SPARE_POOL)] {
                 let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -176,24 +188,24 @@ impl Cluster {
     }
 
     /// The last lines of all logs.
-    pub fn last_words(&self) -> String {
+    pub fn log_tails(&self) -> String {
         formation::log_tails(&self.nodes, 15)
     }
 }
 
 /// Runs a test on its own cluster. If it fails, the last lines of all logs are printed.
-pub fn with_cluster<F: Future<Output = Result<()>>>(size: usize, test: impl FnOnce(Arc<Cluster>) -> F) {
+pub fn with_cluster<F: Future<Output = Result<()>>>(size: usize, test: impl FnOnce(Arc<LoopbackCluster>) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .expect("a runtime starts where threads are to be had");
     let outcome = runtime.block_on(async {
-        let cluster = Arc::new(Cluster::start(size).await?);
+        let cluster = Arc::new(LoopbackCluster::start(size).await?);
         let outcome = test(Arc::clone(&cluster)).await;
         outcome
             .inspect_err(|_| crate::lab::stacks::print())
-            .with_context(|| cluster.last_words())
+            .with_context(|| cluster.log_tails())
     });
     if let Err(error) = outcome {
         panic!("{error:?}");

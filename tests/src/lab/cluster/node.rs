@@ -17,10 +17,10 @@ pub const CLUSTER_PORT: u16 = 50052;
 /// The name of a second pool. A server has it if its directory exists when the server starts.
 pub const SPARE_POOL: &str = "spare";
 /// The certificate authority of the cluster, in the directory of each server.
-pub const AUTHORITY: &str = "tls";
+pub const CA_DIR: &str = "tls";
 /// The server's directory on the disk of a host.
-pub(super) const DIRECTORY: &str = "plasmavmc";
-const END: Duration = Duration::from_secs(20);
+pub(super) const SERVER_DIR: &str = "plasmavmc";
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A server, running or not. Its directory stays between runs.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct Node {
     pub name: String,
     /// HOST:PORT of the client API.
     pub api: String,
-    cluster: String,
+    cluster_address: String,
     dir: PathBuf,
     log: PathBuf,
     /// The host that it runs on; `None`: this machine.
@@ -40,11 +40,11 @@ pub struct Node {
 
 impl Node {
     /// `address` is a loopback address.
-    pub fn plan(name: &str, address: &str, directory: &Path) -> Self {
+    pub fn new(name: &str, address: &str, directory: &Path) -> Self {
         Self {
             name: name.to_owned(),
             api: format!("{address}:{API_PORT}"),
-            cluster: format!("{address}:{CLUSTER_PORT}"),
+            cluster_address: format!("{address}:{CLUSTER_PORT}"),
             dir: directory.join(name),
             log: directory.join(format!("{name}.log")),
             host: None,
@@ -54,8 +54,8 @@ impl Node {
     }
 
     pub(super) fn on_host(name: &str, lab: &Arc<Lab>, index: usize) -> Self {
-        let mut node = Self::plan(name, &lab[index].ipv4().to_string(), lab.directory());
-        node.dir = lab[index].disk_from_outside().join(DIRECTORY);
+        let mut node = Self::new(name, &lab[index].ipv4().to_string(), lab.directory());
+        node.dir = lab[index].disk_from_outside().join(SERVER_DIR);
         node.host = Some((Arc::clone(lab), index));
         node
     }
@@ -80,7 +80,7 @@ impl Node {
             Some((lab, index)) => lab[*index].spawn(&program)?,
             None => {
                 ensure!(
-                    self.process().is_none_or(|process| process.exit().is_some()),
+                    self.process().is_none_or(|process| process.exit_status().is_some()),
                     "{} is already running",
                     self.name
                 );
@@ -105,14 +105,14 @@ impl Node {
         if spare.is_dir() {
             config += &format!("[[pool]]\nname = {SPARE_POOL:?}\npath = {spare:?}\n");
         }
-        settings(&self.dir, &config)?;
+        write_config(&self.dir, &config)?;
         if config.contains("pools/default") {
             std::fs::create_dir_all(self.pool("default"))?;
         }
         let dir = self
             .host
             .as_ref()
-            .map_or(self.dir.clone(), |(lab, index)| lab[*index].disk().join(DIRECTORY));
+            .map_or(self.dir.clone(), |(lab, index)| lab[*index].disk().join(SERVER_DIR));
         Ok(Program::new(&programs.server)
             .arg("--dir")
             .arg(dir)
@@ -122,7 +122,7 @@ impl Node {
                 "--listen",
                 &self.api,
                 "--cluster-listen",
-                &self.cluster,
+                &self.cluster_address,
                 "--name",
                 &self.name,
             ])
@@ -137,10 +137,10 @@ impl Node {
 
     /// Recovers the cluster from the data of this node, with extra arguments. Returns whether it succeeded, and its
     /// output.
-    pub fn recover(&self, programs: &Programs, more: &[&str]) -> Result<(bool, String)> {
-        let out = self.program(programs)?.command().arg("recover").args(more).output()?;
-        let said = [out.stdout, out.stderr].concat();
-        Ok((out.status.success(), String::from_utf8_lossy(&said).into_owned()))
+    pub fn recover(&self, programs: &Programs, extra: &[&str]) -> Result<(bool, String)> {
+        let out = self.program(programs)?.command().arg("recover").args(extra).output()?;
+        let output = [out.stdout, out.stderr].concat();
+        Ok((out.status.success(), String::from_utf8_lossy(&output).into_owned()))
     }
 
     /// Backs up its store, as an operator would.
@@ -153,7 +153,7 @@ impl Node {
     }
 
     pub fn client(&self) -> Result<Client> {
-        Client::new(&self.api, &self.dir.join(AUTHORITY))
+        Client::new(&self.api, &self.dir.join(CA_DIR))
     }
 
     /// Kills the server with SIGKILL. Returns the time of the signal.
@@ -171,11 +171,12 @@ impl Node {
             return Ok(());
         };
         process.terminate();
-        let status = process.wait(END);
+        let status = process.wait(STOP_TIMEOUT);
         if status.is_none() {
             process.kill();
         }
-        let status = status.with_context(|| format!("{} does not end within {END:?} of SIGTERM", self.name))?;
+        let status =
+            status.with_context(|| format!("{} does not end within {STOP_TIMEOUT:?} of SIGTERM", self.name))?;
         ensure!(
             status.success(),
             "{} ended with {status}: {}",
@@ -190,8 +191,8 @@ impl Node {
     }
 
     /// How the server ended, unless the test ended it.
-    pub fn ended_by_itself(&self) -> Option<String> {
-        let status = self.process()?.exit()?;
+    pub fn unexpected_exit(&self) -> Option<String> {
+        let status = self.process()?.exit_status()?;
         Some(format!("{} ended with {status}: {}", self.name, self.log_tail(10)))
     }
 
@@ -205,10 +206,10 @@ impl Node {
 
 /// Writes the settings that all test servers share. Guests run under TCG: the tests do not depend on KVM, and it need
 /// not be probed. The limits allow many small VMs.
-fn settings(dir: &Path, more: &str) -> Result<()> {
+fn write_config(dir: &Path, extra: &str) -> Result<()> {
     let file = dir.join("server.toml");
     std::fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
-    let text = format!("[vms]\naccel = \"tcg\"\nvcpus_per_cpu = 1000\nreserve_memory_mb = 0\n{more}");
+    let text = format!("[vms]\naccel = \"tcg\"\nvcpus_per_cpu = 1000\nreserve_memory_mb = 0\n{extra}");
     std::fs::write(&file, text).with_context(|| format!("writing {}", file.display()))
 }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 
 pub const SERVER_ENV: &str = "PLASMAVMC_SERVER_BIN";
-const MORTAL_ENV: &str = "PLASMAVMC_MORTAL_SERVER_BIN";
+const FAILPOINT_SERVER_ENV: &str = "PLASMAVMC_MORTAL_SERVER_BIN";
 const CLI_ENV: &str = "PLASMAVMC_CLI_BIN";
 const GUARD_ENV: &str = "PLASMAVMC_GUARD_BIN";
 
@@ -28,9 +28,9 @@ impl Programs {
     }
 
     /// With the server that has failpoints.
-    pub fn mortal() -> Result<Self> {
+    pub fn with_failpoints() -> Result<Self> {
         Ok(Self {
-            server: find_program(MORTAL_ENV, "plasmavmc-mortal-server")?,
+            server: find_program(FAILPOINT_SERVER_ENV, "plasmavmc-mortal-server")?,
             ..Self::find()?
         })
     }

@@ -7,16 +7,16 @@ use plasmavmc_proto::api::{
     HaPolicy, Nic, Volume, nic,
 };
 
-use crate::lab::machine::{debian_disk, guest};
+use crate::lab::machine::{debian_disk, guest_dir};
 
-/// The micro guest, which has a guest agent. `words` are its tasks, passed to its init on the kernel command line.
-pub fn micro(name: &str, words: &str) -> Result<CreateVmRequest> {
-    booted_directly("micro", name, words)
+/// The micro guest, which has a guest agent. `kernel_args` are its tasks, passed to its init on the kernel command line.
+pub fn micro(name: &str, kernel_args: &str) -> Result<CreateVmRequest> {
+    direct_boot_request("micro", name, kernel_args)
 }
 
 /// The debian guest on a clone of its disk, without cloud-init, which would take half of each boot.
 pub fn debian(name: &str) -> Result<CreateVmRequest> {
-    let mut request = booted_directly("debian", name, "cloud-init=disabled")?;
+    let mut request = direct_boot_request("debian", name, "cloud-init=disabled")?;
     request.memory_mb = 512;
     let mut root = pool_disk("default", name);
     root.size_mb = 4096;
@@ -30,8 +30,8 @@ pub fn debian(name: &str) -> Result<CreateVmRequest> {
     Ok(request)
 }
 
-fn booted_directly(kind: &str, name: &str, words: &str) -> Result<CreateVmRequest> {
-    let directory = guest(kind)?;
+fn direct_boot_request(kind: &str, name: &str, kernel_args: &str) -> Result<CreateVmRequest> {
+    let directory = guest_dir(kind)?;
     let own = std::fs::read_to_string(directory.join("cmdline")).context("reading the guest's command line")?;
     let path = |file: &str| directory.join(file).to_string_lossy().into_owned();
     let mut request = bare(name);
@@ -39,7 +39,7 @@ fn booted_directly(kind: &str, name: &str, words: &str) -> Result<CreateVmReques
     request.direct_boot = Some(DirectBoot {
         kernel: path("kernel"),
         initrd: path("initrd"),
-        cmdline: format!("{} {words}", own.trim()).trim().to_owned(),
+        cmdline: format!("{} {kernel_args}", own.trim()).trim().to_owned(),
     });
     request.set_agent(AgentPolicy::Required);
     Ok(request)
@@ -47,12 +47,12 @@ fn booted_directly(kind: &str, name: &str, words: &str) -> Result<CreateVmReques
 
 /// A micro guest with a card in a private network, on this host. It serves the id of its boot, and runs a script beside
 /// it.
-pub fn in_network(name: &str, host: String, card: (&str, &str), script: &str) -> Result<CreateVmRequest> {
+pub fn micro_in_network(name: &str, host: String, card: (&str, &str), script: &str) -> Result<CreateVmRequest> {
     // The kernel starts this shell, which then becomes the guest's usual init. Background processes need /dev/null.
     let first = format!("mount -t devtmpfs dev /dev; ({script}) & exec /init");
     let mut request = micro(name, &format!("micro.do=serve rdinit=/bin/sh -- -c \"{first}\""))?;
     let (network, address) = card;
-    request.nics = vec![card_in(network, address)];
+    request.nics = vec![private_nic(network, address)];
     request.affinity = Some(Affinity {
         hosts: vec![host],
         ..Affinity::default()
@@ -61,7 +61,7 @@ pub fn in_network(name: &str, host: String, card: (&str, &str), script: &str) ->
 }
 
 /// A card in a private network. If `address` is empty, the cluster chooses one.
-pub fn card_in(network: &str, address: &str) -> Nic {
+pub fn private_nic(network: &str, address: &str) -> Nic {
     Nic {
         name: "net0".to_owned(),
         network: Some(nic::Network::Named(network.to_owned())),

@@ -1,6 +1,6 @@
 //! Directories and processes that are cleaned up with their owner, even if SIGKILL ended it.
 //!
-//! A [`LastWill`] is a small process that waits until a pipe from its owner closes. That happens when the owner drops
+//! A [`CleanupProcess`] is a small process that waits until a pipe from its owner closes. That happens when the owner drops
 //! it, and also when the owner dies. So there is only one way of cleaning up, and every test run uses it. If that
 //! process is killed too, the next owner cleans up: each directory has a lock file that its owner holds, so a free lock
 //! means that the owner is dead.
@@ -23,7 +23,7 @@ pub const KEEP_ENV: &str = "PLASMAVMC_KEEP";
 
 /// Lines `+ PID` and `- PID` add and remove processes that end with the owner. The script ignores Ctrl-C, which the
 /// terminal sends to both the owner and this process.
-const WILL: &str = r#"
+const CLEANUP_SCRIPT: &str = r#"
 trap '' INT TERM HUP
 declare -A living
 while read -r change pid; do
@@ -39,23 +39,23 @@ for _ in {1..100}; do rm -rf -- "$1" 2>/dev/null && break; sleep 0.1; done
 rm -f -- "$2"
 "#;
 
-const CLEAN_UP: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Ends processes and removes a directory when its owner has ended.
 #[derive(Debug)]
-pub struct LastWill {
-    executor: Mutex<Child>,
+pub struct CleanupProcess {
+    child: Mutex<Child>,
 }
 
-impl LastWill {
-    fn write(directory: &Path, lock: &Path) -> Result<Self, LabError> {
+impl CleanupProcess {
+    fn spawn(directory: &Path, lock: &Path) -> Result<Self, LabError> {
         let keep = if std::env::var_os(KEEP_ENV).is_some() {
             "keep"
         } else {
             ""
         };
-        let executor = Command::new("bash")
-            .args(["-c", WILL, "plasmavmc-last-will"])
+        let child = Command::new("bash")
+            .args(["-c", CLEANUP_SCRIPT, "plasmavmc-last-will"])
             .args([directory.as_os_str(), lock.as_os_str(), keep.as_ref()])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -67,35 +67,35 @@ impl LastWill {
                 source,
             })?;
         Ok(Self {
-            executor: Mutex::new(executor),
+            child: Mutex::new(child),
         })
     }
 
     /// Adds a process that must not outlive the owner.
-    pub fn include(&self, pid: u32) {
-        self.tell(format_args!("+ {pid}\n"));
+    pub fn register(&self, pid: u32) {
+        self.send(format_args!("+ {pid}\n"));
     }
 
     /// Call it before the process is waited for: only until then its id cannot be reused.
-    pub fn exclude(&self, pid: u32) {
-        self.tell(format_args!("- {pid}\n"));
+    pub fn unregister(&self, pid: u32) {
+        self.send(format_args!("- {pid}\n"));
     }
 
-    fn tell(&self, line: std::fmt::Arguments<'_>) {
-        if let Some(pipe) = self.executor.lock().stdin.as_mut() {
+    fn send(&self, line: std::fmt::Arguments<'_>) {
+        if let Some(pipe) = self.child.lock().stdin.as_mut() {
             // One short write to a pipe is atomic. If the cleanup process is dead, the next owner's sweep replaces it.
             let _ = pipe.write_all(line.to_string().as_bytes());
         }
     }
 }
 
-impl Drop for LastWill {
+impl Drop for CleanupProcess {
     fn drop(&mut self) {
-        let mut executor = self.executor.lock();
-        drop(executor.stdin.take());
-        if wait_exit(&mut executor, CLEAN_UP).is_none() {
-            let _ = executor.kill();
-            let _ = executor.wait();
+        let mut child = self.child.lock();
+        drop(child.stdin.take());
+        if wait_exit(&mut child, CLEANUP_TIMEOUT).is_none() {
+            let _ = child.kill();
+            let _ = child.wait();
         }
     }
 }
@@ -106,7 +106,7 @@ impl Drop for LastWill {
 pub struct OwnedDirectory {
     path: PathBuf,
     // Dropped in this order: the will removes the directory and the lock file while the lock is still held.
-    will: LastWill,
+    cleanup: CleanupProcess,
     _lock: File,
 }
 
@@ -121,10 +121,10 @@ impl OwnedDirectory {
             let number = COUNTER.fetch_add(1, Ordering::Relaxed);
             let path = base.join(format!("{purpose}-{}-{number}", std::process::id()));
             let lock_path = path.with_extension("lock");
-            let Some(lock) = claim(&lock_path)? else { continue };
+            let Some(lock) = create_lock(&lock_path)? else { continue };
             std::fs::create_dir(&path).map_err(LabError::file(&path))?;
             return Ok(Self {
-                will: LastWill::write(&path, &lock_path)?,
+                cleanup: CleanupProcess::spawn(&path, &lock_path)?,
                 path,
                 _lock: lock,
             });
@@ -136,13 +136,13 @@ impl OwnedDirectory {
     }
 
     /// For registering processes that must end with the owner.
-    pub fn will(&self) -> &LastWill {
-        &self.will
+    pub fn cleanup(&self) -> &CleanupProcess {
+        &self.cleanup
     }
 }
 
 /// Creates a lock file and locks it. `None` if the name is taken, or if a sweep was faster.
-fn claim(path: &Path) -> Result<Option<File>, LabError> {
+fn create_lock(path: &Path) -> Result<Option<File>, LabError> {
     let lock = match File::create_new(path) {
         Ok(lock) => lock,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => return Ok(None),
@@ -205,9 +205,9 @@ mod tests {
         let directory = OwnedDirectory::create("will-test").expect("a directory");
         let mut heir = Command::new("sleep").arg("60").spawn().expect("sleep");
         let mut spared = Command::new("sleep").arg("60").spawn().expect("sleep");
-        directory.will().include(heir.id());
-        directory.will().include(spared.id());
-        directory.will().exclude(spared.id());
+        directory.cleanup().register(heir.id());
+        directory.cleanup().register(spared.id());
+        directory.cleanup().unregister(spared.id());
         drop(directory);
         assert!(wait_exit(&mut heir, Duration::from_secs(5)).is_some());
         assert!(spared.try_wait().expect("a status").is_none());

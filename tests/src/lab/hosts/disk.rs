@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::LabError;
-use super::namespace::{Holder, feed};
+use super::namespace::{HolderProcess, run_with_input};
 
 /// The kind of a host's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskPlan {
+pub enum HostDiskKind {
     /// A directory on this machine's disk.
     Directory,
     /// A tmpfs of limited size, which can be filled.
@@ -23,20 +23,20 @@ pub enum DiskPlan {
 
 /// The data directory of a host.
 #[derive(Debug)]
-pub(super) struct Disk {
-    plan: DiskPlan,
+pub(super) struct HostDisk {
+    kind: HostDiskKind,
     /// The path for processes on the host.
     inside: PathBuf,
     /// The path for the test's process.
     outside: PathBuf,
 }
 
-impl Disk {
+impl HostDisk {
     /// `anchor` is the process whose mount namespace gets the disk.
-    pub fn make(plan: DiskPlan, directory: &Path, anchor: &Holder) -> Result<Self, LabError> {
+    pub fn create(kind: HostDiskKind, directory: &Path, anchor: &HolderProcess) -> Result<Self, LabError> {
         std::fs::create_dir_all(directory).map_err(LabError::file(directory))?;
         let mut outside = directory.to_owned();
-        if let DiskPlan::Limited { mib } = plan {
+        if let HostDiskKind::Limited { mib } = kind {
             let mut mount = Command::new("nsenter");
             mount
                 .arg(format!("--mount={}", anchor.namespace("mnt").display()))
@@ -44,12 +44,12 @@ impl Disk {
             mount
                 .args(["mount", "-t", "tmpfs", "-o", &format!("size={mib}m,mode=755"), "disk"])
                 .arg(directory);
-            feed(mount, "mount", "mount", "")?;
+            run_with_input(mount, "mount", "mount", "")?;
             let relative = directory.strip_prefix("/").unwrap_or(directory);
             outside = PathBuf::from(format!("/proc/{}/root", anchor.pid())).join(relative);
         }
         Ok(Self {
-            plan,
+            kind,
             inside: directory.to_owned(),
             outside,
         })
@@ -65,7 +65,7 @@ impl Disk {
 
     /// Fills the disk. Returns false if it has no limit.
     pub fn fill(&self) -> Result<bool, LabError> {
-        if self.plan == DiskPlan::Directory {
+        if self.kind == HostDiskKind::Directory {
             return Ok(false);
         }
         let path = self.filler();

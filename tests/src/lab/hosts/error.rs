@@ -20,15 +20,15 @@ pub enum LabError {
         source: std::io::Error,
     },
     #[error("`{command}` failed: {stderr}")]
-    Refused { command: String, stderr: String },
+    CommandFailed { command: String, stderr: String },
     #[error("{what} did not answer within {waited:?}")]
-    Late { what: String, waited: Duration },
+    Timeout { what: String, waited: Duration },
     #[error("{what} ended before it was ready")]
-    EndedEarly { what: String },
+    ExitedEarly { what: String },
     #[error("host {host} has no power")]
     NoPower { host: usize },
     #[error("host {host} has no disk of limited size")]
-    NoLimit { host: usize },
+    UnlimitedDisk { host: usize },
     #[error("cannot use {path}")]
     File {
         path: PathBuf,
@@ -36,7 +36,7 @@ pub enum LabError {
         source: std::io::Error,
     },
     #[error("cannot enter a namespace")]
-    Enter(#[source] std::io::Error),
+    EnterNamespace(#[source] std::io::Error),
 }
 
 impl LabError {

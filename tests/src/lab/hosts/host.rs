@@ -8,28 +8,28 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::disk::Disk;
-use super::namespace::{Holder, Network, feed, spawn_in_pid_namespace};
+use super::disk::HostDisk;
+use super::namespace::{HolderProcess, NetNamespace, run_with_input, spawn_in_pid_namespace};
 use super::process::Process;
-use super::volatile::Volatile;
-use super::{DiskPlan, LabError, Program, links};
+use super::volatile::VolatileFs;
+use super::{HostDiskKind, LabError, Program, links};
 
 const NET: [u8; 3] = [10, 77, 0];
 const NET6: u16 = 0xfd77;
 const FIRST_ADDRESS: u8 = 10;
 /// How long a killed PID namespace may take to disappear; the measured time is 25 ms.
-const POWER_CUT: Duration = Duration::from_secs(10);
+const POWER_CUT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs as PID 1 of a host. It prints its process id as seen from outside; bash reaps orphaned processes. /sys must be
 /// mounted in the host's network namespace to show its interfaces.
-const INIT: &str = "
+const INIT_SCRIPT: &str = "
 read -r outside _ </proc/self/stat
 mount -t sysfs sys /mnt && mount --rbind /sys/fs/cgroup /mnt/fs/cgroup && mount --move /mnt /sys &&
 mount -t proc proc /proc && echo \"$0\" >/proc/sys/kernel/hostname && echo \"$outside\"
 ";
 
 /// The serial number is where a Raspberry Pi has it.
-const IDENTITY: &str = "
+const IDENTITY_SCRIPT: &str = "
 mount -t tmpfs firmware /sys/firmware
 mkdir -p /sys/firmware/devicetree/base
 echo \"$0\" >/sys/firmware/devicetree/base/serial-number
@@ -38,7 +38,7 @@ mount --bind /sys/firmware/boot_id /proc/sys/kernel/random/boot_id
 ";
 
 /// A FUSE file system whose server never answers. It ends with this process, which holds its only descriptor.
-const HANG: &str = "
+const HANG_SCRIPT: &str = "
 exec 9<>/dev/fuse
 mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other nas \"$0\" && echo ready
 trap 'exec 9>&-; umount -l \"$0\"' EXIT
@@ -46,53 +46,53 @@ trap 'exec 9>&-; umount -l \"$0\"' EXIT
 
 /// Storage that hangs until this value is dropped.
 #[derive(Debug)]
-pub struct Hang {
-    _holder: Holder,
+pub struct HungMount {
+    _holder: HolderProcess,
 }
 
 /// A machine of the lab.
 #[derive(Debug)]
-pub struct Host {
+pub struct LabHost {
     index: usize,
-    network: Network,
-    disk: Disk,
+    network: NetNamespace,
+    disk: HostDisk,
     logs: PathBuf,
     anchor_mounts: PathBuf,
-    power: Mutex<Option<Power>>,
-    volatile: Mutex<Option<Volatile>>,
+    power: Mutex<Option<PoweredState>>,
+    volatile: Mutex<Option<VolatileFs>>,
 }
 
 /// The parts that exist only while the host is on.
 #[derive(Debug)]
-struct Power {
+struct PoweredState {
     /// The parent of PID 1. It exits with PID 1.
-    shell: Holder,
+    shell: HolderProcess,
     /// PID 1 of the host, with its id outside of the namespace.
     init: u32,
     processes: Vec<Process>,
 }
 
-impl Host {
+impl LabHost {
     /// Creates a host, connects it to the switch and turns it on.
-    pub(super) fn make(
+    pub(super) fn create(
         index: usize,
-        plan: DiskPlan,
+        disk_kind: HostDiskKind,
         directory: &Path,
-        switch: &Network,
-        anchor: &Holder,
+        switch: &NetNamespace,
+        anchor: &HolderProcess,
     ) -> Result<Self, LabError> {
-        let name = links::port(index);
+        let name = links::port_name(index);
         let logs = directory.join(&name);
-        let disk = Disk::make(plan, &logs.join("disk"), anchor)?;
+        let disk = HostDisk::create(disk_kind, &logs.join("disk"), anchor)?;
         let mut unshare = Command::new("unshare");
         unshare.args(["--net", "--"]);
-        let plug = Holder::start(unshare, "echo ready", &name)?;
-        let network = Network::of(&plug)?;
+        let plug = HolderProcess::start(unshare, "echo ready", &name)?;
+        let network = NetNamespace::from_holder(&plug)?;
         let wire = format!(
             "link add {name} type veth peer name eth0 netns {}\nlink set {name} master switch up\n",
             plug.pid()
         );
-        switch.feed("ip", "iproute2", &["-batch", "-"], &wire)?;
+        switch.run_with_input("ip", "iproute2", &["-batch", "-"], &wire)?;
         let host = Self {
             index,
             network,
@@ -107,7 +107,8 @@ impl Host {
             host.ipv4(),
             host.ipv6()
         );
-        host.network.feed("ip", "iproute2", &["-batch", "-"], &addresses)?;
+        host.network
+            .run_with_input("ip", "iproute2", &["-batch", "-"], &addresses)?;
         host.power_on()?;
         Ok(host)
     }
@@ -145,7 +146,7 @@ impl Host {
     pub fn fill_disk(&self) -> Result<(), LabError> {
         match self.disk.fill()? {
             true => Ok(()),
-            false => Err(LabError::NoLimit { host: self.index }),
+            false => Err(LabError::UnlimitedDisk { host: self.index }),
         }
     }
 
@@ -155,20 +156,20 @@ impl Host {
     }
 
     /// Mounts an empty directory over this one, only on this host, until its power is cut.
-    pub fn hide(&self, directory: &Path) -> Result<(), LabError> {
+    pub fn hide_directory(&self, directory: &Path) -> Result<(), LabError> {
         self.change_mounts("mount -t tmpfs -o size=1m,mode=000 gone \"$0\"", directory)
     }
 
     /// Gives the host a new boot id and a serial number of its own, until its power is cut. Otherwise it has those of
     /// this machine.
-    pub fn own_identity(&self) -> Result<(), LabError> {
-        self.change_mounts(IDENTITY, format!("lab-4711-{}", self.index))
+    pub fn assign_identity(&self) -> Result<(), LabError> {
+        self.change_mounts(IDENTITY_SCRIPT, format!("lab-4711-{}", self.index))
     }
 
     /// From now on, this directory is a file system of its own that loses in a power cut what was not synced.
     pub fn make_volatile(&self, directory: &Path) -> Result<(), LabError> {
-        let volatile = Volatile::make(self.logs.join("volatile.img"), directory)?;
-        self.change_mounts(&volatile.script(), directory)?;
+        let volatile = VolatileFs::create(self.logs.join("volatile.img"), directory)?;
+        self.change_mounts(&volatile.mount_script(), directory)?;
         *self.volatile.lock() = Some(volatile);
         Ok(())
     }
@@ -191,11 +192,11 @@ impl Host {
             .arg(format!("--target={}", power.init))
             .args(["--mount", "--pid", "--", "sh", "-ec", script])
             .arg(argument);
-        feed(enter, "mount", "mount", "")
+        run_with_input(enter, "mount", "mount", "")
     }
 
     /// Mounts storage that never answers over a directory, only on this host, until the returned value is dropped.
-    pub fn hang(&self, directory: &Path) -> Result<Hang, LabError> {
+    pub fn hang_directory(&self, directory: &Path) -> Result<HungMount, LabError> {
         let power = self.power.lock();
         let Some(power) = power.as_ref() else {
             return Err(LabError::NoPower { host: self.index });
@@ -205,8 +206,8 @@ impl Host {
         enter
             .arg(format!("--target={}", power.init))
             .args(["--mount", "--pid", "--"]);
-        let holder = Holder::start(enter, HANG, &directory.to_string_lossy())?;
-        Ok(Hang { _holder: holder })
+        let holder = HolderProcess::start(enter, HANG_SCRIPT, &directory.to_string_lossy())?;
+        Ok(HungMount { _holder: holder })
     }
 
     pub fn has_power(&self) -> bool {
@@ -233,13 +234,13 @@ impl Host {
                 "--kill-child",
                 "--",
             ]);
-        let name = links::port(self.index);
-        let shell = Holder::start(enter, INIT, &name)?;
+        let name = links::port_name(self.index);
+        let shell = HolderProcess::start(enter, INIT_SCRIPT, &name)?;
         let init = shell
-            .greeting
+            .ready_line
             .parse()
-            .map_err(|_| LabError::EndedEarly { what: name })?;
-        *power = Some(Power {
+            .map_err(|_| LabError::ExitedEarly { what: name })?;
+        *power = Some(PoweredState {
             shell,
             init,
             processes: Vec::new(),
@@ -247,18 +248,20 @@ impl Host {
         drop(power);
         let volatile = self.volatile.lock().clone();
         volatile.map_or(Ok(()), |volatile| {
-            self.change_mounts(&volatile.script(), &volatile.directory)
+            self.change_mounts(&volatile.mount_script(), &volatile.directory)
         })
     }
 
     /// Kills every process on the host at once, like a power cut. The disk stays.
     pub fn power_cut(&self) -> Result<(), LabError> {
-        let held = self.volatile_from_outside().map(|mounted| Volatile::hold(&mounted));
+        let held = self
+            .volatile_from_outside()
+            .map(|mounted| VolatileFs::pin_mount(&mounted));
         self.kill_all()?;
         let volatile = self.volatile.lock().clone();
         volatile
             .zip(held)
-            .map_or(Ok(()), |(volatile, held)| volatile.lose_cache(held?))
+            .map_or(Ok(()), |(volatile, held)| volatile.drop_unsynced(held?))
     }
 
     fn kill_all(&self) -> Result<(), LabError> {
@@ -275,24 +278,24 @@ impl Host {
         for process in &power.processes {
             process.kill();
         }
-        if power.shell.wait(POWER_CUT) {
+        if power.shell.wait(POWER_CUT_TIMEOUT) {
             return Ok(());
         }
-        Err(LabError::Late {
+        Err(LabError::Timeout {
             what: format!("the power cut of host {}", self.index),
-            waited: POWER_CUT,
+            waited: POWER_CUT_TIMEOUT,
         })
     }
 
     /// Every process on the host, including PID 1, by its id outside of the namespace.
     pub fn processes(&self) -> Vec<u32> {
         let power = self.power.lock();
-        let Some(Power { init, processes, .. }) = power.as_ref() else {
+        let Some(PoweredState { init, processes, .. }) = power.as_ref() else {
             return Vec::new();
         };
         // Asking for the exit status reaps ended processes, so that they are not listed.
         for process in processes {
-            let _ = process.exit();
+            let _ = process.exit_status();
         }
         let Ok(namespace) = std::fs::read_link(format!("/proc/{init}/ns/pid")) else {
             return Vec::new();
@@ -304,7 +307,7 @@ impl Host {
     }
 
     /// Runs a closure on a thread in the host's network namespace. Sockets created there stay in it.
-    pub fn on_network<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
+    pub fn run_in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
         let done = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 self.network.enter()?;
@@ -345,13 +348,13 @@ impl Host {
             program: program.path.display().to_string(),
             source,
         })?;
-        power.processes.retain(|old| old.exit().is_none());
+        power.processes.retain(|old| old.exit_status().is_none());
         power.processes.push(process.clone());
         Ok(process)
     }
 }
 
-impl Drop for Host {
+impl Drop for LabHost {
     fn drop(&mut self) {
         // If this fails, the remaining processes end when the pipe to their init closes.
         let _ = self.power_cut();

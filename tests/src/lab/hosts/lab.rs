@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::links::{Links, between};
-use super::namespace::{Holder, Network};
-use super::{DiskPlan, Host, LabError, OwnedDirectory};
+use super::links::{LinkFilter, partition_cuts};
+use super::namespace::{HolderProcess, NetNamespace};
+use super::{HostDiskKind, LabError, LabHost, OwnedDirectory};
 
-const SWITCH: &str = "\
+const SWITCH_SETUP: &str = "\
 link add switch type bridge mcast_snooping 0
 addr add 10.77.0.1/24 dev switch
 addr add fd77::1/64 dev switch nodad
@@ -23,39 +23,39 @@ link set switch up
 
 /// The number and the disks of a lab's hosts.
 #[derive(Debug, Clone, Copy)]
-pub struct LabPlan {
+pub struct LabConfig {
     pub hosts: usize,
-    pub disk: DiskPlan,
+    pub disk: HostDiskKind,
 }
 
 /// Hosts on one switch. Labs are isolated, so their addresses do not collide.
 #[derive(Debug)]
 pub struct Lab {
     // Dropped in this order: hosts lose power before their disks are unmounted, and the directory is removed last.
-    hosts: Vec<Host>,
-    links: Mutex<Links>,
-    switch: Arc<Network>,
-    _anchor: Holder,
+    hosts: Vec<LabHost>,
+    links: Mutex<LinkFilter>,
+    switch: Arc<NetNamespace>,
+    _anchor: HolderProcess,
     directory: OwnedDirectory,
 }
 
 impl Lab {
     /// Creates the switch and the hosts and turns them on.
-    pub fn build(plan: LabPlan) -> Result<Self, LabError> {
+    pub fn build(config: LabConfig) -> Result<Self, LabError> {
         let uid = rustix::process::getuid();
         if !uid.is_root() {
             return Err(LabError::NotRoot { uid: uid.as_raw() });
         }
         let directory = OwnedDirectory::create("lab")?;
-        crate::lab::stacks::watch(directory.path());
+        crate::lab::stacks::register_directory(directory.path());
         let mut unshare = Command::new("unshare");
         unshare.args(["--net", "--mount", "--"]);
-        let anchor = Holder::start(unshare, "echo ready", "the switch")?;
-        let switch = Network::of(&anchor)?;
-        switch.feed("ip", "iproute2", &["-batch", "-"], SWITCH)?;
-        let links = Links::lay(&switch)?;
-        let hosts = (0..plan.hosts)
-            .map(|index| Host::make(index, plan.disk, directory.path(), &switch, &anchor))
+        let anchor = HolderProcess::start(unshare, "echo ready", "the switch")?;
+        let switch = NetNamespace::from_holder(&anchor)?;
+        switch.run_with_input("ip", "iproute2", &["-batch", "-"], SWITCH_SETUP)?;
+        let links = LinkFilter::install(&switch)?;
+        let hosts = (0..config.hosts)
+            .map(|index| LabHost::create(index, config.disk, directory.path(), &switch, &anchor))
             .collect::<Result<Vec<_>, _>>()?;
         Ok(Self {
             hosts,
@@ -68,13 +68,13 @@ impl Lab {
 
     /// Hosts whose disks are plain directories.
     pub fn with_hosts(hosts: usize) -> Result<Self, LabError> {
-        Self::build(LabPlan {
+        Self::build(LabConfig {
             hosts,
-            disk: DiskPlan::Directory,
+            disk: HostDiskKind::Directory,
         })
     }
 
-    pub fn hosts(&self) -> &[Host] {
+    pub fn hosts(&self) -> &[LabHost] {
         &self.hosts
     }
 
@@ -86,7 +86,7 @@ impl Lab {
     /// Partitions the network: hosts without a common group cannot reach each other; hosts in no group keep all their
     /// links. Replaces earlier cuts.
     pub fn partition(&self, groups: &[&[usize]]) -> Result<(), LabError> {
-        self.links.lock().set(&self.switch, between(groups))
+        self.links.lock().set(&self.switch, partition_cuts(groups))
     }
 
     /// From now on, packets from `from` do not reach `to`. Adds to earlier cuts.
@@ -98,12 +98,12 @@ impl Lab {
     }
 
     /// From now on, a host receives nothing from the others. Adds to earlier cuts.
-    pub fn deafen(&self, host: usize) -> Result<(), LabError> {
+    pub fn block_inbound(&self, host: usize) -> Result<(), LabError> {
         self.others(host).try_for_each(|other| self.cut_one_way(other, host))
     }
 
     /// From now on, the others receive nothing from a host. Adds to earlier cuts.
-    pub fn mute(&self, host: usize) -> Result<(), LabError> {
+    pub fn block_outbound(&self, host: usize) -> Result<(), LabError> {
         self.others(host).try_for_each(|other| self.cut_one_way(host, other))
     }
 
@@ -122,11 +122,11 @@ impl Lab {
         F: Future + Send,
         F::Output: Send,
     {
-        self.run_made(|| future)
+        self.run_with(|| future)
     }
 
     /// The same with a future that is created on that runtime and stays there.
-    pub fn run_made<F>(&self, make: impl FnOnce() -> F + Send) -> F::Output
+    pub fn run_with<F>(&self, make: impl FnOnce() -> F + Send) -> F::Output
     where
         F: Future,
         F::Output: Send,
@@ -154,9 +154,9 @@ impl Lab {
 }
 
 impl Index<usize> for Lab {
-    type Output = Host;
+    type Output = LabHost;
 
-    fn index(&self, index: usize) -> &Host {
+    fn index(&self, index: usize) -> &LabHost {
         &self.hosts[index]
     }
 }

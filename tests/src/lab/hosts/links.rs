@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use super::LabError;
-use super::namespace::Network;
+use super::namespace::NetNamespace;
 
 const RULES: &str = "
 add table bridge links
@@ -19,24 +19,24 @@ add rule bridge links passing iifname . oifname @cut drop
 
 /// The cuts of one lab, as (from, to).
 #[derive(Debug, Default)]
-pub(super) struct Links {
+pub(super) struct LinkFilter {
     cuts: BTreeSet<(usize, usize)>,
 }
 
-impl Links {
-    pub fn lay(switch: &Network) -> Result<Self, LabError> {
-        switch.feed("nft", "nftables", &["-f", "-"], RULES)?;
+impl LinkFilter {
+    pub fn install(switch: &NetNamespace) -> Result<Self, LabError> {
+        switch.run_with_input("nft", "nftables", &["-f", "-"], RULES)?;
         Ok(Self::default())
     }
 
-    pub fn set(&mut self, switch: &Network, cuts: BTreeSet<(usize, usize)>) -> Result<(), LabError> {
+    pub fn set(&mut self, switch: &NetNamespace, cuts: BTreeSet<(usize, usize)>) -> Result<(), LabError> {
         let mut change = String::from("flush set bridge links cut\n");
         for (from, to) in &cuts {
-            let (from, to) = (port(*from), port(*to));
+            let (from, to) = (port_name(*from), port_name(*to));
             // Writing to a String cannot fail.
             let _ = writeln!(change, "add element bridge links cut {{ {from} . {to} }}");
         }
-        switch.feed("nft", "nftables", &["-f", "-"], &change)?;
+        switch.run_with_input("nft", "nftables", &["-f", "-"], &change)?;
         self.cuts = cuts;
         Ok(())
     }
@@ -47,12 +47,12 @@ impl Links {
 }
 
 /// The name of a host's port on the switch.
-pub(super) fn port(host: usize) -> String {
+pub(super) fn port_name(host: usize) -> String {
     format!("h{host}")
 }
 
 /// Every link between hosts of different groups; a host in several groups keeps its links to all of them.
-pub(super) fn between(groups: &[&[usize]]) -> BTreeSet<(usize, usize)> {
+pub(super) fn partition_cuts(groups: &[&[usize]]) -> BTreeSet<(usize, usize)> {
     let all: BTreeSet<usize> = groups.iter().flat_map(|group| group.iter().copied()).collect();
     let together = |a: usize, b: usize| groups.iter().any(|group| group.contains(&a) && group.contains(&b));
     let pairs = all.iter().flat_map(|a| all.iter().map(move |b| (*a, *b)));
@@ -66,13 +66,13 @@ mod tests {
     #[test]
     fn groups_are_cut_from_each_other_both_ways() {
         assert_eq!(
-            between(&[&[0], &[1, 2]]),
+            partition_cuts(&[&[0], &[1, 2]]),
             BTreeSet::from([(0, 1), (1, 0), (0, 2), (2, 0)])
         );
     }
 
     #[test]
     fn a_host_in_two_groups_is_a_bridge() {
-        assert_eq!(between(&[&[0, 1], &[1, 2]]), BTreeSet::from([(0, 2), (2, 0)]));
+        assert_eq!(partition_cuts(&[&[0, 1], &[1, 2]]), BTreeSet::from([(0, 2), (2, 0)]));
     }
 }

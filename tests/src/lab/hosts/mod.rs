@@ -29,9 +29,9 @@ mod namespace;
 mod process;
 mod volatile;
 
-pub use directory::{KEEP_ENV, LastWill, OwnedDirectory};
-pub use disk::DiskPlan;
+pub use directory::{CleanupProcess, KEEP_ENV, OwnedDirectory};
+pub use disk::HostDiskKind;
 pub use error::LabError;
-pub use host::{Hang, Host};
-pub use lab::{Lab, LabPlan};
+pub use host::{HungMount, LabHost};
+pub use lab::{Lab, LabConfig};
 pub use process::{Process, Program};

@@ -17,18 +17,18 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::LabError;
 use super::process::wait_exit;
 
-const READY: Duration = Duration::from_secs(20);
-const TOOL: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const TOOL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A process that holds a resource, has reported that it is ready, and ends with its owner.
 #[derive(Debug)]
-pub(super) struct Holder {
+pub(super) struct HolderProcess {
     child: Child,
     /// The line that it printed when it was ready.
-    pub greeting: String,
+    pub ready_line: String,
 }
 
-impl Holder {
+impl HolderProcess {
     /// `script` runs in bash. It must print one line when it is ready, and exit when its input ends.
     pub fn start(mut command: Command, script: &str, label: &str) -> Result<Self, LabError> {
         let program = command.get_program().to_string_lossy().into_owned();
@@ -42,9 +42,9 @@ impl Holder {
             .process_group(0)
             .spawn()
             .map_err(|source| LabError::Start { program, source })?;
-        let greeting = first_line(&mut child, label);
-        match greeting {
-            Ok(greeting) => Ok(Self { child, greeting }),
+        let ready_line = first_line(&mut child, label);
+        match ready_line {
+            Ok(ready_line) => Ok(Self { child, ready_line }),
             Err(error) => {
                 let _ = child.kill();
                 let _ = child.wait();
@@ -62,12 +62,12 @@ impl Holder {
     }
 
     /// Waits for its end, which the caller has caused in another way.
-    pub fn wait(&mut self, limit: Duration) -> bool {
-        wait_exit(&mut self.child, limit).is_some()
+    pub fn wait(&mut self, timeout: Duration) -> bool {
+        wait_exit(&mut self.child, timeout).is_some()
     }
 }
 
-impl Drop for Holder {
+impl Drop for HolderProcess {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
         if !self.wait(Duration::from_secs(5)) {
@@ -78,7 +78,7 @@ impl Drop for Holder {
 }
 
 fn first_line(child: &mut Child, label: &str) -> Result<String, LabError> {
-    let ended = || LabError::EndedEarly { what: label.to_owned() };
+    let ended = || LabError::ExitedEarly { what: label.to_owned() };
     let stdout = child.stdout.take().ok_or_else(ended)?;
     let (sender, receiver) = mpsc::sync_channel(1);
     let listen = move || {
@@ -90,33 +90,33 @@ fn first_line(child: &mut Child, label: &str) -> Result<String, LabError> {
         .name("first-line".to_owned())
         .spawn(listen)
         .map_err(|_| ended())?;
-    match receiver.recv_timeout(READY) {
+    match receiver.recv_timeout(READY_TIMEOUT) {
         Ok(Ok(line)) if !line.is_empty() => Ok(line),
         Ok(_) => {
             let mut stderr = String::new();
             if let Some(pipe) = child.stderr.as_mut() {
                 let _ = pipe.read_to_string(&mut stderr);
             }
-            Err(LabError::Refused {
+            Err(LabError::CommandFailed {
                 command: label.to_owned(),
                 stderr: stderr.trim().to_owned(),
             })
         }
-        Err(_) => Err(LabError::Late {
+        Err(_) => Err(LabError::Timeout {
             what: label.to_owned(),
-            waited: READY,
+            waited: READY_TIMEOUT,
         }),
     }
 }
 
 /// A network namespace that exists as long as this value.
 #[derive(Debug)]
-pub(super) struct Network {
+pub(super) struct NetNamespace {
     namespace: OwnedFd,
 }
 
-impl Network {
-    pub fn of(holder: &Holder) -> Result<Self, LabError> {
+impl NetNamespace {
+    pub fn from_holder(holder: &HolderProcess) -> Result<Self, LabError> {
         let path = holder.namespace("net");
         let namespace = File::open(&path).map_err(LabError::file(path))?.into();
         Ok(Self { namespace })
@@ -134,23 +134,29 @@ impl Network {
     /// Moves the calling thread into it.
     pub fn enter(&self) -> Result<(), LabError> {
         move_into_link_name_space(self.namespace.as_fd(), Some(LinkNameSpaceType::Network))
-            .map_err(|errno| LabError::Enter(errno.into()))
+            .map_err(|errno| LabError::EnterNamespace(errno.into()))
     }
 
     /// Runs a tool in the namespace, with `input` on its standard input.
-    pub fn feed(&self, tool: &'static str, package: &'static str, args: &[&str], input: &str) -> Result<(), LabError> {
+    pub fn run_with_input(
+        &self,
+        tool: &'static str,
+        package: &'static str,
+        args: &[&str],
+        input: &str,
+    ) -> Result<(), LabError> {
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--net={}", self.path().display()))
             .arg("--")
             .arg(tool)
             .args(args);
-        feed(command, tool, package, input)
+        run_with_input(command, tool, package, input)
     }
 }
 
 /// Runs a short tool to its end with `input` on its standard input; its stderr becomes the error.
-pub(super) fn feed(
+pub(super) fn run_with_input(
     mut command: Command,
     tool: &'static str,
     package: &'static str,
@@ -169,12 +175,12 @@ pub(super) fn feed(
         // A tool that refuses its input closes it early. Its stderr explains more than this error.
         let _ = pipe.write_all(input.as_bytes());
     }
-    let Some(status) = wait_exit(&mut child, TOOL) else {
+    let Some(status) = wait_exit(&mut child, TOOL_TIMEOUT) else {
         let _ = child.kill();
         let _ = child.wait();
-        return Err(LabError::Late {
+        return Err(LabError::Timeout {
             what: tool.to_owned(),
-            waited: TOOL,
+            waited: TOOL_TIMEOUT,
         });
     };
     if status.success() {
@@ -187,7 +193,7 @@ pub(super) fn feed(
     if let Some(mut pipe) = child.stderr.take() {
         let _ = pipe.read_to_string(&mut stderr);
     }
-    Err(LabError::Refused {
+    Err(LabError::CommandFailed {
         command: format!("{tool}: {input}"),
         stderr: stderr.trim().to_owned(),
     })
@@ -202,7 +208,7 @@ pub(super) fn spawn_in_pid_namespace(init: u32, mut command: Command) -> Result<
     let spawned = std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID))
-                .map_err(|errno| LabError::Enter(errno.into()))?;
+                .map_err(|errno| LabError::EnterNamespace(errno.into()))?;
             command.spawn().map_err(|source| LabError::Start {
                 program: command.get_program().to_string_lossy().into_owned(),
                 source,

@@ -77,11 +77,11 @@ impl Program {
 /// at the latest.
 #[derive(Debug, Clone)]
 pub struct Process {
-    inner: Arc<Inner>,
+    inner: Arc<ProcessInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct ProcessInner {
     child: Mutex<Child>,
     pid: Pid,
     pidfd: OwnedFd,
@@ -95,7 +95,7 @@ impl Process {
         // The child is not reaped yet, so the id still belongs to it.
         let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
         Ok(Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ProcessInner {
                 child: Mutex::new(child),
                 pid,
                 pidfd,
@@ -115,18 +115,18 @@ impl Process {
 
     /// The last lines of its output, for messages about failures.
     pub fn log_tail(&self, lines: usize) -> String {
-        self.log_tail_of(lines, |_| true)
+        self.filtered_log_tail(lines, |_| true)
     }
 
     /// The last lines that report problems.
-    pub fn log_trouble(&self, lines: usize) -> String {
-        self.log_tail_of(lines, |line| line.contains("ERROR") || line.contains("panicked"))
+    pub fn log_errors(&self, lines: usize) -> String {
+        self.filtered_log_tail(lines, |line| line.contains("ERROR") || line.contains("panicked"))
     }
 
-    fn log_tail_of(&self, lines: usize, wanted: impl Fn(&str) -> bool) -> String {
+    fn filtered_log_tail(&self, lines: usize, filter: impl Fn(&str) -> bool) -> String {
         let text = std::fs::read(&self.inner.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        let all: Vec<&str> = text.lines().filter(|line| wanted(line)).collect();
+        let all: Vec<&str> = text.lines().filter(|line| filter(line)).collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
@@ -160,14 +160,14 @@ impl Process {
     }
 
     /// The exit status, or `None` while it runs.
-    pub fn exit(&self) -> Option<ExitStatus> {
+    pub fn exit_status(&self) -> Option<ExitStatus> {
         self.inner.child.lock().try_wait().ok().flatten()
     }
 
     /// Waits for its end, at most for `limit`.
     pub fn wait(&self, limit: Duration) -> Option<ExitStatus> {
         poll_exit(&self.inner.pidfd, limit);
-        self.exit()
+        self.exit_status()
     }
 }
 

@@ -6,56 +6,56 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::LabError;
-use super::namespace::feed;
+use super::namespace::run_with_input;
 
 const SIZE_BYTES: u64 = 2 << 30;
 /// EXT4_IOC_SHUTDOWN, without a flush of data or journal. Debian always has Perl.
-const SHUT_DOWN: &str =
+const SHUTDOWN_SCRIPT: &str =
     r#"open(my $file, "<", $ARGV[0]) or die $!; ioctl($file, 0x8004587D, my $how = pack("I", 2)) or die $!"#;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A file to hold the file system by.
-const HANDLE: &str = ".volatile";
+const PIN_FILE: &str = ".volatile";
 
 #[derive(Debug, Clone)]
-pub(super) struct Volatile {
+pub(super) struct VolatileFs {
     image: PathBuf,
     /// Where it is mounted on its host.
     pub directory: PathBuf,
 }
 
-impl Volatile {
-    pub fn make(image: PathBuf, directory: &Path) -> Result<Self, LabError> {
+impl VolatileFs {
+    pub fn create(image: PathBuf, directory: &Path) -> Result<Self, LabError> {
         let made = File::create(&image).and_then(|file| file.set_len(SIZE_BYTES));
         made.map_err(LabError::file(&image))?;
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args(["-q", "-m", "0", "-N", "4096", "-E", "lazy_journal_init=1"])
             .arg(&image);
-        feed(mkfs, "mkfs.ext4", "e2fsprogs", "")?;
+        run_with_input(mkfs, "mkfs.ext4", "e2fsprogs", "")?;
         let directory = directory.to_owned();
         Ok(Self { image, directory })
     }
 
     /// Mounts it on `$0`.
-    pub fn script(&self) -> String {
+    pub fn mount_script(&self) -> String {
         let image = self.image.display();
-        format!(r#"mkdir -p "$0"; mount -o loop '{image}' "$0"; rm -rf "$0/lost+found"; : >"$0/{HANDLE}""#)
+        format!(r#"mkdir -p "$0"; mount -o loop '{image}' "$0"; rm -rf "$0/lost+found"; : >"$0/{PIN_FILE}""#)
     }
 
     /// Keeps it mounted while its host dies, which would otherwise unmount it cleanly. `mounted`: as the test sees it.
-    pub fn hold(mounted: &Path) -> Result<File, LabError> {
-        File::open(mounted.join(HANDLE)).map_err(LabError::file(mounted))
+    pub fn pin_mount(mounted: &Path) -> Result<File, LabError> {
+        File::open(mounted.join(PIN_FILE)).map_err(LabError::file(mounted))
     }
 
     /// Drops what was not synced, and returns when it can be mounted anew.
-    pub fn lose_cache(&self, held: File) -> Result<(), LabError> {
+    pub fn drop_unsynced(&self, held: File) -> Result<(), LabError> {
         let mut perl = Command::new("perl");
         let file = format!(
             "/proc/{}/fd/{}",
             std::process::id(),
             std::os::fd::AsRawFd::as_raw_fd(&held)
         );
-        perl.args(["-e", SHUT_DOWN, &file]);
-        feed(perl, "perl", "perl-base", "")?;
+        perl.args(["-e", SHUTDOWN_SCRIPT, &file]);
+        run_with_input(perl, "perl", "perl-base", "")?;
         drop(held);
         let begun = Instant::now();
         while begun.elapsed() < RELEASE_TIMEOUT {
@@ -64,7 +64,7 @@ impl Volatile {
                 return Ok(());
             }
         }
-        Err(LabError::Late {
+        Err(LabError::Timeout {
             what: format!("the release of {}", self.image.display()),
             waited: RELEASE_TIMEOUT,
         })

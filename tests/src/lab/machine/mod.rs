@@ -1,11 +1,12 @@
 //! Real VMs on this host for tests: a separate guard, the guests, and a cleanup that always runs.
 
 mod agent;
-mod place;
 mod specs;
+mod test_host;
 
 pub use agent::{agent_binary, stripped_agent};
-pub use place::{GUESTS_ENV, Place, built, guard_binary, guest};
 pub use specs::{
-    boot_id, debian, debian_disk, disk, has_agent, has_booted, micro, paused, said_of_disk, tells_of_repair,
+    boot_id, debian, debian_disk, disk, disk_dmesg, mentions_fs_recovery, micro, paused_spec, wait_for_agent,
+    wait_for_boot,
 };
+pub use test_host::{GUESTS_ENV, TestHost, guard_binary, guest_dir, guest_dir_containing};

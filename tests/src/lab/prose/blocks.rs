@@ -4,11 +4,11 @@ use anyhow::{Result, bail, ensure};
 
 /// Where to run a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum BlockTarget {
     /// On the reader's current host.
-    Here,
+    CurrentHost,
     /// In a separate terminal, where it may run until Ctrl-C.
-    OwnTerminal,
+    SeparateTerminal,
     /// On the hosts with these names, one after the other.
     Hosts(Vec<String>),
     EveryHost,
@@ -16,26 +16,26 @@ pub enum Place {
 
 /// A block of commands.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Block {
-    pub place: Place,
+pub struct CommandBlock {
+    pub target: BlockTarget,
     pub script: String,
     /// The line number of its fence.
     pub line: usize,
     /// Text that the output must contain: `<!-- shows: TEXT -->` below the block, once for each.
-    pub shows: Vec<String>,
+    pub expected_output: Vec<String>,
 }
 
 /// All blocks of a file, in order.
-pub fn blocks(text: &str) -> Result<Vec<Block>> {
-    let mut blocks: Vec<Block> = Vec::new();
+pub fn parse_blocks(text: &str) -> Result<Vec<CommandBlock>> {
+    let mut blocks: Vec<CommandBlock> = Vec::new();
     let mut lines = text.lines().enumerate();
     while let Some((index, line)) = lines.next() {
-        if let Some(wanted) = line
+        if let Some(expected) = line
             .strip_prefix("<!-- shows: ")
             .and_then(|rest| rest.strip_suffix(" -->"))
         {
             match blocks.last_mut() {
-                Some(block) => block.shows.push(wanted.to_owned()),
+                Some(block) => block.expected_output.push(expected.to_owned()),
                 None => bail!("line {}: nothing was run that could show this", index + 1),
             }
         }
@@ -53,35 +53,35 @@ pub fn blocks(text: &str) -> Result<Vec<Block>> {
         if language != "sh" {
             continue;
         }
-        let place = place_of(content.first().copied().unwrap_or_default());
+        let target = parse_target(content.first().copied().unwrap_or_default());
         let script = content.join("\n");
         ensure!(!script.trim().is_empty(), "line {}: the block is empty", index + 1);
-        blocks.push(Block {
-            place,
+        blocks.push(CommandBlock {
+            target,
             script,
             line: index + 1,
-            shows: Vec::new(),
+            expected_output: Vec::new(),
         });
     }
     Ok(blocks)
 }
 
-fn place_of(first: &str) -> Place {
+fn parse_target(first: &str) -> BlockTarget {
     let Some(comment) = first.strip_prefix("# ") else {
-        return Place::Here;
+        return BlockTarget::CurrentHost;
     };
     match comment.split(':').next().unwrap_or(comment) {
-        "in a terminal of its own" => Place::OwnTerminal,
-        "on every host" => Place::EveryHost,
+        "in a terminal of its own" => BlockTarget::SeparateTerminal,
+        "on every host" => BlockTarget::EveryHost,
         other => match other.strip_prefix("on ") {
-            Some(hosts) => Place::Hosts(
+            Some(hosts) => BlockTarget::Hosts(
                 hosts
                     .split(" and ")
                     .flat_map(|part| part.split(", "))
                     .map(str::to_owned)
                     .collect(),
             ),
-            None => Place::Here,
+            None => BlockTarget::CurrentHost,
         },
     }
 }
@@ -95,13 +95,21 @@ mod tests {
         let text = "# Title\n```sh\nls\n```\n<!-- shows: one -->\n<!-- shows: two -->\n```text\nno command\n```\n\
                     ```sh\n# on beta and gamma: both\ntrue\n```\n```sh\n# in a terminal of its own\nsleep 9\n```\n\
                     ```sh\n# on every host\ntrue\n```\n";
-        let found = blocks(text).unwrap();
-        let places: Vec<&Place> = found.iter().map(|block| &block.place).collect();
-        let hosts = Place::Hosts(vec!["beta".to_owned(), "gamma".to_owned()]);
-        assert_eq!(places, [&Place::Here, &hosts, &Place::OwnTerminal, &Place::EveryHost]);
+        let found = parse_blocks(text).unwrap();
+        let places: Vec<&BlockTarget> = found.iter().map(|block| &block.target).collect();
+        let hosts = BlockTarget::Hosts(vec!["beta".to_owned(), "gamma".to_owned()]);
+        assert_eq!(
+            places,
+            [
+                &BlockTarget::CurrentHost,
+                &hosts,
+                &BlockTarget::SeparateTerminal,
+                &BlockTarget::EveryHost
+            ]
+        );
         assert_eq!((found[0].script.as_str(), found[0].line), ("ls", 2));
-        assert_eq!(found[0].shows, ["one", "two"]);
-        assert!(found[1].shows.is_empty());
+        assert_eq!(found[0].expected_output, ["one", "two"]);
+        assert!(found[1].expected_output.is_empty());
     }
 
     #[test]
@@ -111,7 +119,7 @@ mod tests {
             ("```sh\n\n```\n", "empty"),
             ("<!-- shows: x -->\n", "nothing was run"),
         ] {
-            let error = blocks(text).unwrap_err();
+            let error = parse_blocks(text).unwrap_err();
             assert!(error.to_string().contains(says), "{text:?}: {error}");
         }
     }

@@ -8,23 +8,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{Block, Place};
-use crate::lab::hosts::{DiskPlan, Lab, LabPlan, Process, Program};
+use super::{BlockTarget, CommandBlock};
+use crate::lab::hosts::{HostDiskKind, Lab, LabConfig, Process, Program};
 
 /// The host names in the documentation; their addresses are those of a lab.
-pub const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
-const ROOT: &str = include_str!("root.sh");
+pub const HOST_NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
+const ROOTFS_SCRIPT: &str = include_str!("root.sh");
 const SYSTEMCTL: &str = include_str!("systemctl");
 /// Enough for the installed files, the guest and the logs. Memory is used only as the disk fills.
 const DISK_MIB: u32 = 2048;
 /// Long enough for the first boot of a whole distribution, which takes one to three minutes under TCG.
-const BLOCK_WITHIN: Duration = Duration::from_secs(600);
-const STEP_WITHIN: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PATHS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Variables and the working directory are kept between blocks, as in a terminal. A failing command ends the block.
-const TYPED: &str = r#"
+const TERMINAL_SCRIPT: &str = r#"
 exec </dev/null
 cd ~
 [[ ! -e ~/.terminal ]] || . ~/.terminal >/dev/null 2>&1
@@ -43,9 +43,9 @@ trap remember EXIT
 
 /// The running hosts.
 #[derive(Debug)]
-pub struct Home {
+pub struct DocsLab {
     lab: Lab,
-    typed: AtomicU32,
+    script_count: AtomicU32,
 }
 
 /// A command that keeps running in a separate terminal.
@@ -54,19 +54,23 @@ pub struct Terminal {
     process: Process,
 }
 
-impl Home {
+impl DocsLab {
     /// `hosts`: how many of the three to create.
     pub fn build(hosts: usize) -> Result<Self> {
-        ensure!(hosts <= NAMES.len(), "there are names for {} hosts", NAMES.len());
-        let disk = DiskPlan::Limited { mib: DISK_MIB };
-        let lab = Lab::build(LabPlan { hosts, disk })?;
+        ensure!(
+            hosts <= HOST_NAMES.len(),
+            "there are names for {} hosts",
+            HOST_NAMES.len()
+        );
+        let disk = HostDiskKind::Limited { mib: DISK_MIB };
+        let lab = Lab::build(LabConfig { hosts, disk })?;
         let home = Self {
             lab,
-            typed: AtomicU32::new(0),
+            script_count: AtomicU32::new(0),
         };
         std::fs::write(home.lab.directory().join("systemctl"), SYSTEMCTL)?;
         for host in 0..hosts {
-            home.settle(host)?;
+            home.set_up_rootfs(host)?;
         }
         Ok(home)
     }
@@ -76,91 +80,94 @@ impl Home {
     }
 
     /// Sets up the root file system of a host after power-on.
-    fn settle(&self, host: usize) -> Result<()> {
+    fn set_up_rootfs(&self, host: usize) -> Result<()> {
         let program = Program::new("bash")
-            .args(["-c", ROOT])
+            .args(["-c", ROOTFS_SCRIPT])
             .env("DISK", self.lab[host].disk())
             .env("LAB", self.lab.directory())
             .env("VISIBLE", visible_directories()?)
             .log("root");
         let process = self.lab[host].spawn(&program)?;
-        let status = process.wait(STEP_WITHIN);
+        let status = process.wait(STEP_TIMEOUT);
         let is_done = status.is_some_and(|status| status.success());
-        ensure!(is_done, "{} has no root: {}", NAMES[host], process.log_tail(10));
-        self.quietly(host, &format!("hostname {0}; echo {0} >/etc/hostname", NAMES[host]))
+        ensure!(is_done, "{} has no root: {}", HOST_NAMES[host], process.log_tail(10));
+        self.run_script(
+            host,
+            &format!("hostname {0}; echo {0} >/etc/hostname", HOST_NAMES[host]),
+        )
     }
 
     /// Turns the power off and on again.
     pub fn power_cycle(&self, name: &str) -> Result<()> {
-        let host = index(name)?;
+        let host = host_index(name)?;
         self.lab[host].power_cut()?;
         self.lab[host].power_on()?;
-        self.settle(host)
+        self.set_up_rootfs(host)
     }
 
     /// Turns the power off permanently.
     pub fn power_cut(&self, name: &str) -> Result<()> {
-        Ok(self.lab[index(name)?].power_cut()?)
+        Ok(self.lab[host_index(name)?].power_cut()?)
     }
 
     /// Puts a file of this machine into the home directory of every host, under a name.
-    pub fn bring(&self, file: &Path, name: &str) -> Result<()> {
+    pub fn copy_to_hosts(&self, file: &Path, name: &str) -> Result<()> {
         // Each host sees this machine's files until it changes them.
         for host in 0..self.lab.hosts().len() {
-            self.quietly(host, &format!("cp '{}' /root/{name}", file.display()))?;
+            self.run_script(host, &format!("cp '{}' /root/{name}", file.display()))?;
         }
         Ok(())
     }
 
     /// Installs a program of this machine on a host.
-    pub fn provide(&self, host: usize, program: &Path, name: &str) -> Result<()> {
-        self.quietly(host, &format!("ln -s '{}' /usr/local/bin/{name}", program.display()))
+    pub fn install_program(&self, host: usize, program: &Path, name: &str) -> Result<()> {
+        self.run_script(host, &format!("ln -s '{}' /usr/local/bin/{name}", program.display()))
     }
 
     /// Writes an executable file on a host.
-    pub fn write(&self, host: usize, path: &str, text: &str) -> Result<()> {
+    pub fn write_executable(&self, host: usize, path: &str, text: &str) -> Result<()> {
         let file = self.lab.directory().join("written");
         std::fs::write(&file, text)?;
-        self.quietly(host, &format!("install -m 755 '{}' '{path}'", file.display()))
+        self.run_script(host, &format!("install -m 755 '{}' '{path}'", file.display()))
     }
 
     /// Waits until only PID 1 runs on a host.
     #[expect(clippy::disallowed_methods, reason = "polled, up to a deadline")]
-    pub fn until_quiet(&self, host: usize, within: Duration) -> Result<()> {
+    pub fn until_no_processes(&self, host: usize, timeout: Duration) -> Result<()> {
         let begun = Instant::now();
         loop {
             let found = self.processes(host);
             if found.len() <= 1 {
                 return Ok(());
             }
-            ensure!(begun.elapsed() < within, "these still run: {found:?}");
-            std::thread::sleep(LOOK_EVERY);
+            ensure!(begun.elapsed() < timeout, "these still run: {found:?}");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Runs a script that is not part of the documentation.
-    pub fn quietly(&self, host: usize, script: &str) -> Result<()> {
+    pub fn run_script(&self, host: usize, script: &str) -> Result<()> {
         let program = Program::new("bash")
             .args(["-ec", script])
             .env("PATH", PATHS)
             .log("quiet");
         let process = self.lab[host].spawn(&program)?;
-        let status = process.wait(STEP_WITHIN);
+        let status = process.wait(STEP_TIMEOUT);
         let is_done = status.is_some_and(|status| status.success());
         ensure!(is_done, "{script}: {}", process.log_tail(10));
         Ok(())
     }
 
-    /// Runs a block where it belongs, and returns its output. `Here` is the first host.
-    pub fn type_in(&self, block: &Block) -> Result<String> {
-        let hosts: Vec<usize> = match &block.place {
-            Place::Here => vec![0],
-            Place::EveryHost => (0..self.lab.hosts().len()).collect(),
-            Place::Hosts(names) => names.iter().map(|name| index(name)).collect::<Result<_>>()?,
-            Place::OwnTerminal => bail!("line {}: needs a terminal of its own", block.line),
+    /// Runs a block where it belongs, and returns its output. `CurrentHost` is the first host.
+    pub fn run_block(&self, block: &CommandBlock) -> Result<String> {
+        let hosts: Vec<usize> = match &block.target {
+            BlockTarget::CurrentHost => vec![0],
+            BlockTarget::EveryHost => (0..self.lab.hosts().len()).collect(),
+            BlockTarget::Hosts(names) => names.iter().map(|name| host_index(name)).collect::<Result<_>>()?,
+            BlockTarget::SeparateTerminal => bail!("line {}: needs a terminal of its own", block.line),
         };
         // Named hosts may have to wait for each other, as those do that join a cluster.
-        let at_once = if block.place == Place::EveryHost {
+        let at_once = if block.target == BlockTarget::EveryHost {
             hosts.len()
         } else {
             1
@@ -171,13 +178,13 @@ impl Home {
             let started = hosts.iter().map(|host| self.start(*host, &block.script));
             let started = started.collect::<Result<Vec<_>>>()?;
             for (host, process) in hosts.iter().zip(started) {
-                printed.push_str(&self.finished(*host, &process, block, begun)?);
+                printed.push_str(&self.wait_for_block(*host, &process, block, begun)?);
             }
         }
-        for wanted in &block.shows {
+        for expected in &block.expected_output {
             ensure!(
-                printed.contains(wanted.as_str()),
-                "line {}: {wanted:?} is not shown:\n{printed}",
+                printed.contains(expected.as_str()),
+                "line {}: {expected:?} is not shown:\n{printed}",
                 block.line
             );
         }
@@ -185,14 +192,14 @@ impl Home {
     }
 
     /// Waits for the end of a block on a host, and returns what it printed there.
-    fn finished(&self, host: usize, process: &Process, block: &Block, begun: Instant) -> Result<String> {
-        let status = process.wait(BLOCK_WITHIN);
+    fn wait_for_block(&self, host: usize, process: &Process, block: &CommandBlock, begun: Instant) -> Result<String> {
+        let status = process.wait(BLOCK_TIMEOUT);
         let text = std::fs::read(process.log()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text).into_owned();
         let took = begun.elapsed().as_secs_f32();
         println!(
             "--- {} (line {}, {took:.1} s)\n{}\n{text}",
-            NAMES[host], block.line, block.script
+            HOST_NAMES[host], block.line, block.script
         );
         let is_done = status.is_some_and(|status| status.success());
         if !is_done {
@@ -202,15 +209,15 @@ impl Home {
             is_done,
             "line {}, on {}: {status:?}\n{}\n{text}\n--- its server's last words\n{}",
             block.line,
-            NAMES[host],
+            HOST_NAMES[host],
             block.script,
-            self.last_words(host)
+            self.log_tail(host)
         );
         Ok(text)
     }
 
     /// Runs a block that does not end, and waits until it has printed `until`.
-    pub fn open_terminal(&self, block: &Block, until: &str) -> Result<(Terminal, String)> {
+    pub fn open_terminal(&self, block: &CommandBlock, until: &str) -> Result<(Terminal, String)> {
         let process = self.start(0, &block.script)?;
         let begun = Instant::now();
         loop {
@@ -219,19 +226,19 @@ impl Home {
             if text.contains(until) {
                 return Ok((Terminal { process }, text));
             }
-            ensure!(process.exit().is_none(), "{} has ended:\n{text}", block.script);
-            ensure!(begun.elapsed() < BLOCK_WITHIN, "{until:?} did not come:\n{text}");
+            ensure!(process.exit_status().is_none(), "{} has ended:\n{text}", block.script);
+            ensure!(begun.elapsed() < BLOCK_TIMEOUT, "{until:?} did not come:\n{text}");
             // Waits for the process, so that its end is noticed at once; otherwise the output is checked again.
-            process.wait(LOOK_EVERY);
+            process.wait(POLL_INTERVAL);
         }
     }
 
     fn start(&self, host: usize, script: &str) -> Result<Process> {
-        let number = self.typed.fetch_add(1, Ordering::Relaxed) + 1;
+        let number = self.script_count.fetch_add(1, Ordering::Relaxed) + 1;
         let file: PathBuf = self.lab.directory().join(format!("typed-{number}.sh"));
         std::fs::write(&file, script)?;
         let program = Program::new("bash")
-            .args(["-c", TYPED, "terminal"])
+            .args(["-c", TERMINAL_SCRIPT, "terminal"])
             .arg(&file)
             .env("HOME", "/root")
             .env("PATH", PATHS)
@@ -259,7 +266,7 @@ impl Home {
         qemus.map(|(pid, _)| pid).filter(has_uuid).collect()
     }
 
-    fn last_words(&self, host: usize) -> String {
+    fn log_tail(&self, host: usize) -> String {
         let log = self.lab[host]
             .disk_from_outside()
             .join("upper/var/log/plasmavmc-server.log");
@@ -282,20 +289,20 @@ impl Terminal {
         for child in children.into_iter().chain(pid) {
             let _ = rustix::process::kill_process(child, rustix::process::Signal::INT);
         }
-        let status = self.process.wait(BLOCK_WITHIN);
+        let status = self.process.wait(BLOCK_TIMEOUT);
         ensure!(status.is_some(), "it does not end after Ctrl-C");
         Ok(())
     }
 
     /// Waits for the end of its commands, and checks that none has failed.
     pub fn until_done(&self) -> Result<()> {
-        let status = self.process.wait(BLOCK_WITHIN);
+        let status = self.process.wait(BLOCK_TIMEOUT);
         let is_done = status.is_some_and(|status| status.success());
-        ensure!(is_done, "{status:?}: {}", self.printed());
+        ensure!(is_done, "{status:?}: {}", self.output());
         Ok(())
     }
 
-    pub fn printed(&self) -> String {
+    pub fn output(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(self.process.log()).unwrap_or_default()).into_owned()
     }
 }
@@ -324,8 +331,8 @@ fn children_of(parent: rustix::process::Pid) -> Vec<rustix::process::Pid> {
         .collect()
 }
 
-fn index(name: &str) -> Result<usize> {
-    NAMES
+fn host_index(name: &str) -> Result<usize> {
+    HOST_NAMES
         .iter()
         .position(|known| *known == name)
         .with_context(|| format!("no host is called {name:?}"))

@@ -12,5 +12,5 @@
 mod blocks;
 mod home;
 
-pub use blocks::{Block, Place, blocks};
-pub use home::{Home, NAMES, Terminal};
+pub use blocks::{BlockTarget, CommandBlock, parse_blocks};
+pub use home::{DocsLab, HOST_NAMES, Terminal};

@@ -8,27 +8,27 @@ use parking_lot::Mutex;
 
 use super::MemberEnv;
 use super::client::MemberClient;
-use super::readiness::{Expectation, await_agreement};
+use super::readiness::{ExpectedCluster, await_agreement};
 use crate::lab::cluster::find_program;
-use crate::lab::hosts::{Host, Lab, Process, Program};
+use crate::lab::hosts::{Lab, LabHost, Process, Program};
 
 const PORT: u16 = 7400;
 /// The timeout of administrative calls.
-const ADMIN_CALL: Duration = Duration::from_secs(5);
-const START: Duration = Duration::from_secs(30);
+const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a member starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Birth<'a> {
+enum StartMode<'a> {
     Init,
     Join(&'a [usize]),
     /// With the identity in its directory.
-    Again,
+    Restart,
 }
 
 /// The state of one host.
 #[derive(Debug, Default)]
-struct Slot {
+struct MemberSlot {
     process: Option<Process>,
     /// Whether this host's member belongs to the cluster, running or not.
     enrolled: bool,
@@ -36,36 +36,36 @@ struct Slot {
 
 /// Members on the hosts of a lab.
 #[derive(Debug)]
-pub struct Fleet<'lab> {
+pub struct StoreCluster<'lab> {
     lab: &'lab Lab,
     binary: PathBuf,
     env: MemberEnv,
-    slots: Vec<Mutex<Slot>>,
+    slots: Vec<Mutex<MemberSlot>>,
 }
 
-impl<'lab> Fleet<'lab> {
+impl<'lab> StoreCluster<'lab> {
     /// Founds a cluster on the first `voters` hosts and waits until all agree. Other hosts are spare.
-    pub async fn found(lab: &'lab Lab, voters: usize, env: MemberEnv) -> anyhow::Result<Self> {
+    pub async fn bootstrap(lab: &'lab Lab, voters: usize, env: MemberEnv) -> anyhow::Result<Self> {
         let fleet = Self {
             lab,
             binary: find_program("CHAINFIRE_BIN", "chainfire")?,
             env,
             slots: lab.hosts().iter().map(|_| Mutex::default()).collect(),
         };
-        fleet.launch(0, Birth::Init)?;
-        let alone = Expectation {
+        fleet.launch(0, StartMode::Init)?;
+        let alone = ExpectedCluster {
             voters: 1,
             same_state: false,
         };
-        fleet.await_whole(alone, START).await?;
+        fleet.await_converged(alone, START_TIMEOUT).await?;
         for host in 1..voters {
             fleet.join(host)?;
         }
-        let whole = Expectation {
+        let whole = ExpectedCluster {
             voters,
             same_state: false,
         };
-        fleet.await_whole(whole, START).await?;
+        fleet.await_converged(whole, START_TIMEOUT).await?;
         Ok(fleet)
     }
 
@@ -105,22 +105,22 @@ impl<'lab> Fleet<'lab> {
     }
 
     /// A client of the member on a host. Must be called on the lab's runtime.
-    pub fn client(&self, host: usize, limit: Duration) -> anyhow::Result<MemberClient> {
-        Ok(MemberClient::new(&self.address(host), limit)?)
+    pub fn client(&self, host: usize, timeout: Duration) -> anyhow::Result<MemberClient> {
+        Ok(MemberClient::new(&self.address(host), timeout)?)
     }
 
     /// The same, with a generous timeout.
     pub fn admin_client(&self, host: usize) -> anyhow::Result<MemberClient> {
-        self.client(host, ADMIN_CALL)
+        self.client(host, ADMIN_CALL_TIMEOUT)
     }
 
     /// Waits until all enrolled members agree.
-    pub async fn await_whole(&self, expected: Expectation, limit: Duration) -> anyhow::Result<()> {
+    pub async fn await_converged(&self, expected: ExpectedCluster, timeout: Duration) -> anyhow::Result<()> {
         let members = self.enrolled().into_iter().map(|host| self.admin_client(host));
         let members = members.collect::<anyhow::Result<Vec<_>>>()?;
-        match await_agreement(&members, expected, limit).await {
+        match await_agreement(&members, expected, timeout).await {
             Ok(_) => Ok(()),
-            Err(detail) => anyhow::bail!("{detail}{}", self.troubles()),
+            Err(detail) => anyhow::bail!("{detail}{}", self.log_errors()),
         }
     }
 
@@ -150,7 +150,7 @@ impl<'lab> Fleet<'lab> {
     /// Starts a new member with an empty directory. It joins the enrolled ones and becomes a voter.
     pub fn join(&self, host: usize) -> anyhow::Result<()> {
         let others: Vec<usize> = self.enrolled().into_iter().filter(|other| *other != host).collect();
-        self.launch(host, Birth::Join(&others))
+        self.launch(host, StartMode::Join(&others))
     }
 
     /// Ends the member permanently and deletes its data. Remove it from the cluster first.
@@ -168,7 +168,7 @@ impl<'lab> Fleet<'lab> {
     pub fn kill(&self, host: usize) -> bool {
         match self.slots[host].lock().process.take() {
             Some(process) => {
-                let ran = process.exit().is_none();
+                let ran = process.exit_status().is_none();
                 process.kill();
                 ran
             }
@@ -179,7 +179,10 @@ impl<'lab> Fleet<'lab> {
     /// Cuts the power of the host and restores it. Returns false if no member was running.
     pub fn power_cycle(&self, host: usize) -> anyhow::Result<bool> {
         let mut slot = self.slots[host].lock();
-        let ran = slot.process.take().is_some_and(|process| process.exit().is_none());
+        let ran = slot
+            .process
+            .take()
+            .is_some_and(|process| process.exit_status().is_none());
         self.lab[host].power_cut()?;
         self.lab[host].power_on()?;
         Ok(ran)
@@ -201,17 +204,25 @@ impl<'lab> Fleet<'lab> {
     pub fn restart(&self, host: usize) -> anyhow::Result<()> {
         let idle = {
             let slot = self.slots[host].lock();
-            slot.enrolled && slot.process.as_ref().is_none_or(|process| process.exit().is_some())
+            slot.enrolled
+                && slot
+                    .process
+                    .as_ref()
+                    .is_none_or(|process| process.exit_status().is_some())
         };
-        if idle { self.launch(host, Birth::Again) } else { Ok(()) }
+        if idle {
+            self.launch(host, StartMode::Restart)
+        } else {
+            Ok(())
+        }
     }
 
     /// Members that ended unexpectedly, with their last log lines.
-    pub fn deserters(&self) -> Vec<(usize, String)> {
+    pub fn unexpected_exits(&self) -> Vec<(usize, String)> {
         let gone = |host: &usize| {
             let slot = self.slots[*host].lock();
             let process = slot.process.as_ref()?;
-            let status = process.exit()?;
+            let status = process.exit_status()?;
             Some((
                 *host,
                 format!("member on host {host} ended with {status}: {}", process.log_tail(8)),
@@ -225,30 +236,30 @@ impl<'lab> Fleet<'lab> {
     }
 
     /// The problems that the logs of all members report.
-    fn troubles(&self) -> String {
+    fn log_errors(&self) -> String {
         let trouble = |host: usize| {
             let process = self.slots[host].lock().process.clone()?;
-            let (end, trouble) = (process.exit(), process.log_trouble(4));
-            let said = end.is_some() || !trouble.is_empty();
-            said.then(|| format!("\nhost {host} (ended: {end:?}): {trouble}"))
+            let (end, trouble) = (process.exit_status(), process.log_errors(4));
+            let has_problem = end.is_some() || !trouble.is_empty();
+            has_problem.then(|| format!("\nhost {host} (ended: {end:?}): {trouble}"))
         };
         (0..self.slots.len()).filter_map(trouble).collect()
     }
 
-    fn launch(&self, host: usize, birth: Birth<'_>) -> anyhow::Result<()> {
+    fn launch(&self, host: usize, mode: StartMode<'_>) -> anyhow::Result<()> {
         let address = self.address(host);
         let mut program = Program::new(&self.binary)
             .arg("--dir")
             .arg(self.lab[host].disk().join("member"))
             .args(["--listen", &address, "--advertise", &address])
             .args(["--name", &format!("h{host}")]);
-        program = match birth {
-            Birth::Init => program.arg("--init"),
-            Birth::Join(others) => {
+        program = match mode {
+            StartMode::Init => program.arg("--init"),
+            StartMode::Join(others) => {
                 let others: Vec<String> = others.iter().map(|other| self.address(*other)).collect();
                 program.args(["--join", &others.join(",")])
             }
-            Birth::Again => program,
+            StartMode::Restart => program,
         };
         for (name, value) in &self.env {
             program = program.env(name, value);
@@ -261,6 +272,6 @@ impl<'lab> Fleet<'lab> {
     }
 }
 
-fn address(host: &Host) -> String {
+fn address(host: &LabHost) -> String {
     format!("{}:{PORT}", host.ipv4())
 }

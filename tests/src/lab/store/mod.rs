@@ -4,9 +4,9 @@ mod client;
 mod fleet;
 mod readiness;
 
-pub use client::{Failure, Listing, MemberClient, WatchEnd, Watching};
-pub use fleet::Fleet;
-pub use readiness::{Expectation, await_agreement, disagreement};
+pub use client::{CallFailure, Listing, MemberClient, OpenWatch, WatchEnd};
+pub use fleet::StoreCluster;
+pub use readiness::{ExpectedCluster, await_agreement, state_divergence};
 
 /// Extra environment variables of a member.
 pub type MemberEnv = Vec<(String, String)>;

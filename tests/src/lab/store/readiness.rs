@@ -7,11 +7,11 @@ use chainfire::proto::StatusResponse;
 
 use super::client::MemberClient;
 
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The expected state.
 #[derive(Debug, Clone, Copy)]
-pub struct Expectation {
+pub struct ExpectedCluster {
     /// How many voters each member must know, with no other members.
     pub voters: usize,
     /// Whether all must have applied the same index, which is only reached while no client writes.
@@ -21,10 +21,10 @@ pub struct Expectation {
 /// Polls until all members agree. Returns their last statuses, or at the deadline the remaining difference.
 pub async fn await_agreement(
     members: &[MemberClient],
-    expected: Expectation,
-    limit: Duration,
+    expected: ExpectedCluster,
+    timeout: Duration,
 ) -> Result<Vec<StatusResponse>, String> {
-    let end = Instant::now() + limit;
+    let end = Instant::now() + timeout;
     loop {
         let answers = futures::future::join_all(members.iter().map(MemberClient::status)).await;
         let mut statuses = Vec::new();
@@ -35,25 +35,25 @@ pub async fn await_agreement(
                 Err(failure) => wrong.push(format!("{}: {failure}", member.address)),
             }
         }
-        if let Some(detail) = disagreement(&statuses) {
+        if let Some(detail) = state_divergence(&statuses) {
             return Err(detail);
         }
-        wrong.extend(unmet(&statuses, expected));
+        wrong.extend(unmet_expectations(&statuses, expected));
         if wrong.is_empty() {
             return Ok(statuses);
         }
         // Reported problems do not fail the check, but they help to explain a failure.
-        let said = statuses.iter().filter(|status| !status.problem.is_empty());
-        wrong.extend(said.map(|status| format!("{} says: {}", name(status), status.problem)));
+        let reporting = statuses.iter().filter(|status| !status.problem.is_empty());
+        wrong.extend(reporting.map(|status| format!("{} says: {}", name(status), status.problem)));
         if Instant::now() >= end {
-            return Err(format!("after {limit:?}: {}", wrong.join("; ")));
+            return Err(format!("after {timeout:?}: {}", wrong.join("; ")));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Members that have applied the same index but have different states. This is always an error.
-pub fn disagreement(statuses: &[StatusResponse]) -> Option<String> {
+pub fn state_divergence(statuses: &[StatusResponse]) -> Option<String> {
     let mut digests = BTreeMap::new();
     statuses.iter().find_map(|status| {
         let digest = (&status.state_digest, status.revision);
@@ -71,7 +71,7 @@ fn name(status: &StatusResponse) -> &str {
     status.member.as_ref().map_or("?", |member| &member.name)
 }
 
-fn unmet(statuses: &[StatusResponse], expected: Expectation) -> Vec<String> {
+fn unmet_expectations(statuses: &[StatusResponse], expected: ExpectedCluster) -> Vec<String> {
     let mut wrong = Vec::new();
     for status in statuses {
         let name = name(status);
@@ -107,23 +107,26 @@ mod tests {
 
     #[test]
     fn different_digests_at_one_index_are_a_disagreement() {
-        assert_eq!(disagreement(&[status(1, b"a"), status(2, b"b"), status(1, b"a")]), None);
-        assert!(disagreement(&[status(1, b"a"), status(1, b"b")]).is_some());
+        assert_eq!(
+            state_divergence(&[status(1, b"a"), status(2, b"b"), status(1, b"a")]),
+            None
+        );
+        assert!(state_divergence(&[status(1, b"a"), status(1, b"b")]).is_some());
     }
 
     #[test]
     fn what_is_expected_is_named_where_it_is_not_met() {
-        let expected = |same_state| Expectation { voters: 0, same_state };
+        let expected = |same_state| ExpectedCluster { voters: 0, same_state };
         let apart = [status(1, b"a"), status(2, b"b")];
-        assert!(unmet(&apart, expected(false)).is_empty());
-        assert!(!unmet(&apart, expected(true)).is_empty());
+        assert!(unmet_expectations(&apart, expected(false)).is_empty());
+        assert!(!unmet_expectations(&apart, expected(true)).is_empty());
         let mut leaderless = status(1, b"a");
         leaderless.leader_id = 0;
-        assert!(!unmet(&[leaderless], expected(false)).is_empty());
-        let more = Expectation {
+        assert!(!unmet_expectations(&[leaderless], expected(false)).is_empty());
+        let more = ExpectedCluster {
             voters: 3,
             same_state: false,
         };
-        assert!(!unmet(&[status(1, b"a")], more).is_empty());
+        assert!(!unmet_expectations(&[status(1, b"a")], more).is_empty());
     }
 }

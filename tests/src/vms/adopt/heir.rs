@@ -3,15 +3,15 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use plasmavmc_kvm::adopt::inherit;
+use plasmavmc_kvm::adopt::adopt_all;
 
 use super::{At, Testimony};
-use crate::lab::machine::Place;
+use crate::lab::machine::TestHost;
 
 pub async fn run(at: &At) -> Result<()> {
-    let place = Place::at(&at.dir).await?;
+    let place = TestHost::at(&at.dir).await?;
     let begun = Instant::now();
-    let inheritance = inherit(place.host()).await?;
+    let inheritance = adopt_all(place.host()).await?;
     let inherit_ms = begun.elapsed().as_millis();
     let mut testimony = Testimony {
         machines: inheritance
@@ -23,10 +23,10 @@ pub async fn run(at: &At) -> Result<()> {
                 (format!("{:?}", state.phase), state.pid)
             })
             .collect(),
-        ended: inheritance.ended.len(),
+        ended: inheritance.exited.len(),
         cleared: inheritance.cleared.len(),
         left_alone: inheritance
-            .left_alone
+            .skipped
             .iter()
             .map(|(vm, reason)| format!("{vm}: {reason}"))
             .collect(),

@@ -18,7 +18,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use plasmavmc_guard::wire::Phase;
+use plasmavmc_guard::wire::ChildPhase;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
@@ -30,7 +30,7 @@ pub use heir::run as run_heir;
 use owner::HOLD;
 pub use owner::run as run_owner;
 
-use crate::lab::machine::Place;
+use crate::lab::machine::TestHost;
 
 /// The maximum duration of an owner's script. The kill can come at any moment of it.
 const SCRIPT: Duration = Duration::from_millis(900);
@@ -38,9 +38,9 @@ const HEIR: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(20);
 /// A successor that takes longer is reported.
 const SLOW: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 /// One cycle in this many kills the owner of a VM that is prepared and has not started yet.
-const HOLD_EVERY: u32 = 8;
+const HOLD_INTERVAL: u32 = 8;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -62,7 +62,7 @@ pub struct At {
 /// Whether the owner of this cycle waits, with its VM prepared, until it is killed. Random kills hit this short moment
 /// too rarely.
 fn holds(cycle: u32) -> bool {
-    cycle % HOLD_EVERY == HOLD_EVERY - 1
+    cycle % HOLD_INTERVAL == HOLD_INTERVAL - 1
 }
 
 /// Which process is killed.
@@ -117,7 +117,7 @@ pub struct Testimony {
 pub async fn run(options: &Options) -> Result<Report> {
     let seed = options.seed.unwrap_or_else(|| rand::rng().random());
     let mut random = StdRng::seed_from_u64(seed);
-    let place = Place::new().await?;
+    let place = TestHost::new().await?;
     let mut report = Report {
         seed,
         ..Report::default()
@@ -160,7 +160,7 @@ pub async fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn one_cycle(place: &Place, cycle: u32, victim: Victim, after: Duration, report: &mut Report) -> Result<()> {
+async fn one_cycle(place: &TestHost, cycle: u32, victim: Victim, after: Duration, report: &mut Report) -> Result<()> {
     let mut owner = start("vm-owner", place.directory(), cycle)?;
     if holds(cycle) {
         let said = owner.stdout.as_mut().context("the owner has no output")?;
@@ -223,17 +223,22 @@ struct Living {
 }
 
 /// Waits for starts that a guard is still executing: a request stays valid after its sender's death.
-async fn settled(place: &Place) -> Result<()> {
+async fn settled(place: &TestHost) -> Result<()> {
     let deadline = Instant::now() + SETTLE;
     while let Ok(guard) = plasmavmc_guard::client::Client::connect(&place.guard_directory()) {
         // An error means that the guard is gone.
         let Ok(held) = guard.list().await else { break };
-        let is_under_way = |phase: &Phase| matches!(phase, Phase::Preparing | Phase::Registered | Phase::Ending);
+        let is_under_way = |phase: &ChildPhase| {
+            matches!(
+                phase,
+                ChildPhase::Preparing | ChildPhase::Registered | ChildPhase::Ending
+            )
+        };
         if !held.iter().any(|held| is_under_way(&held.phase)) {
             break;
         }
         ensure!(Instant::now() < deadline, "a start takes for ever: {held:?}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(LOOK_INTERVAL).await;
     }
     Ok(())
 }
@@ -284,13 +289,13 @@ fn start(what: &str, dir: &Path, script: u32) -> Result<Child> {
         .spawn()?)
 }
 
-async fn guard_pid(place: &Place) -> Option<Pid> {
+async fn guard_pid(place: &TestHost) -> Option<Pid> {
     let client = plasmavmc_guard::client::Client::connect(&place.guard_directory()).ok()?;
     Pid::from_raw(client.status().await.ok()?.pid)
 }
 
 /// What the successor should have removed. Processes that are ending get a moment.
-async fn leftovers(place: &Place) -> Vec<String> {
+async fn leftovers(place: &TestHost) -> Vec<String> {
     let deadline = Instant::now() + SETTLE;
     loop {
         let mut left: Vec<String> = place.qemus().iter().map(|pid| format!("QEMU {pid}")).collect();
@@ -303,12 +308,12 @@ async fn leftovers(place: &Place) -> Vec<String> {
         if left.is_empty() || Instant::now() > deadline {
             return left;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }
 
 /// Cleans up, so that one failed cycle does not fail the following ones.
-fn clear(place: &Place) {
+fn clear(place: &TestHost) {
     for pid in place.qemus() {
         let _ = kill_process(pid, Signal::KILL);
     }

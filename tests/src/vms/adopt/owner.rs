@@ -6,7 +6,7 @@ use anyhow::Result;
 use plasmavmc_types::AgentPolicy;
 
 use super::At;
-use crate::lab::machine::{Place, paused};
+use crate::lab::machine::{TestHost, paused_spec};
 
 /// The last step of an owner that waits to be killed before its VM has executed anything.
 pub const HOLD: &str = "hold";
@@ -14,8 +14,8 @@ pub const HOLD: &str = "hold";
 const STOP: Duration = Duration::from_millis(300);
 
 pub async fn run(at: &At) -> Result<()> {
-    let place = Place::at(&at.dir).await?;
-    let spec = paused("victim")?.edit(|fields| fields.agent = AgentPolicy::None)?;
+    let place = TestHost::at(&at.dir).await?;
+    let spec = paused_spec("victim")?.edit(|fields| fields.agent = AgentPolicy::None)?;
     // Prints each step before it begins: if this process hangs, the last line shows where.
     let step = |name: &str| println!("{name}");
     step("launch");

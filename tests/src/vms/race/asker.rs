@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use tonic::{Code, Status};
 
 use super::history::Event;
-use crate::lab::cluster::client::has_ended;
+use crate::lab::cluster::client::is_finished;
 use crate::lab::cluster::{Client, code_and_reason, until};
 
 /// Long enough for elections and slow machines.
@@ -160,12 +160,12 @@ impl Asker {
     /// Waits until an operation ends whose call returned earlier. `Err` contains the reason of its failure.
     pub async fn end_of(&mut self, operation: Operation) -> Result<Result<(), Refusal>> {
         let mut ended = operation;
-        if !has_ended(&ended) {
+        if !is_finished(&ended) {
             let client = self.clients[0].clone();
             let id = ended.id.clone();
             ended = until(&format!("operation {id} to end"), PATIENCE, async || {
                 let operation = client.operation(&id).await.map_err(|status| status.to_string())?;
-                if has_ended(&operation) {
+                if is_finished(&operation) {
                     Ok(operation)
                 } else {
                     Err(format!("{operation:?}"))

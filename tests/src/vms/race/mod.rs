@@ -24,7 +24,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
-use crate::lab::cluster::{Client, Cluster, Programs, Site, until};
+use crate::lab::cluster::{Client, LoopbackCluster, Programs, Sandbox, until};
 
 const SETTLE: Duration = Duration::from_secs(120);
 
@@ -60,12 +60,12 @@ impl Report {
 }
 
 pub async fn run(options: &Options) -> Result<Report> {
-    let cluster = Cluster::start_at(Site::new()?, Programs::find()?, 3).await?;
+    let cluster = LoopbackCluster::start_at(Sandbox::new()?, Programs::find()?, 3).await?;
     let outcome = race(&cluster, options).await;
-    outcome.with_context(|| cluster.last_words())
+    outcome.with_context(|| cluster.log_tails())
 }
 
-async fn race(cluster: &Cluster, options: &Options) -> Result<Report> {
+async fn race(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let seed = options.seed.unwrap_or_else(|| rand::rng().random());
     let mut report = Report {
@@ -124,7 +124,7 @@ async fn one_client(mut asker: Asker, calls: u64) -> (Asker, Vec<String>) {
 }
 
 /// Checks that all nodes show the same, deletes everything, and checks that nothing is left.
-async fn settle(cluster: &Cluster) -> Result<()> {
+async fn settle(cluster: &LoopbackCluster) -> Result<()> {
     let clients = cluster
         .nodes()
         .iter()
@@ -159,7 +159,7 @@ async fn settle(cluster: &Cluster) -> Result<()> {
             .await
             .with_context(|| format!("deleting {}", vm.name))?;
     }
-    cluster.until_no_debris(first, SETTLE).await
+    cluster.until_no_leftovers(first, SETTLE).await
 }
 
 async fn listing(client: &Client) -> Result<Vec<String>, String> {

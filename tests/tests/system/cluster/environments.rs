@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_tests::environments::{Change, apply, diff, micro_guests, typed, until_idle};
-use plasmavmc_tests::lab::cluster::{HostedCluster, bare, describe, measured, small_images};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare, describe, report_elapsed, small_images};
 use serde::Deserialize;
 
 use super::SOON;
@@ -35,7 +35,7 @@ struct Key {
 
 /// The revisions of all keys that change only if somebody asks for something: not those that hosts report in, and not
 /// the log of calls. Without such a change, no host does anything to a VM.
-async fn revisions(cluster: &HostedCluster) -> Result<BTreeMap<String, u64>> {
+async fn revisions(cluster: &NamespaceCluster) -> Result<BTreeMap<String, u64>> {
     let listed = typed(cluster, 0, &["-o", "json", "kv", "list", "/", "--keys-only"], SOON).await?;
     let keys: Vec<Key> = serde_json::from_str(&listed.with_status(0)?.stdout)?;
     let is_report = |key: &str| key.ends_with("/heartbeat") || key.ends_with("/status") || key.starts_with("/audit/");
@@ -44,7 +44,7 @@ async fn revisions(cluster: &HostedCluster) -> Result<BTreeMap<String, u64>> {
 }
 
 /// Applies another version of the file, after which nothing is left to do. Returns what was planned.
-async fn changed(cluster: &HostedCluster, file: &str, text: &str, flags: &[&str]) -> Result<Vec<Change>> {
+async fn changed(cluster: &NamespaceCluster, file: &str, text: &str, flags: &[&str]) -> Result<Vec<Change>> {
     std::fs::write(file, text)?;
     let planned = diff(cluster, 0, file, flags).await?;
     apply(cluster, 0, file, flags).await?.with_status(0)?;
@@ -67,14 +67,14 @@ fn a_file_is_carried_out_once_and_then_only_its_changes() {
     on_hosts(1, |cluster, sampler| async move {
         let cluster = &cluster;
         let client = cluster.client(0)?;
-        client.running(bare("by-hand")).await?;
+        client.create_running(bare("by-hand")).await?;
         let file = cluster.lab().directory().join("shop.yaml").display().to_string();
         let first = format!("defaults: {}{SHOP}", micro_guests()?);
         std::fs::write(&file, &first)?;
 
         let begun = Instant::now();
         apply(cluster, 0, &file, &[]).await?.with_status(0)?;
-        measured("four guests are applied", begun);
+        report_elapsed("four guests are applied", begun);
         let vms = client.list().await?;
         let off = vms.iter().find(|vm| vm.state() != State::Running);
         ensure!(vms.len() == 5 && off.is_none(), "{:?}", off.map(describe));

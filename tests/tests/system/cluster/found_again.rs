@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{Affinity, CreateVmRequest, HaPolicy};
 use plasmavmc_tests::failover::leased_on;
-use plasmavmc_tests::lab::cluster::{HostedCluster, card_in, in_network, measured, micro, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro, micro_in_network, private_nic, report_elapsed, until};
 use plasmavmc_types::MacAddress;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, eth, socket_with};
@@ -17,7 +17,7 @@ use super::failover::on_hosts;
 const WANDERER: &str = "10.90.1.20";
 const ASKER: &str = "10.90.1.21";
 /// The promised limit.
-const FOUND_WITHIN: Duration = Duration::from_secs(1);
+const FOUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The types of Ethernet frames, which follow the two addresses.
 const IPV4: [u8; 2] = [0x08, 0x00];
 /// QEMU sends these in the name of a guest that has not sent anything yet.
@@ -27,7 +27,7 @@ const RARP: [u8; 2] = [0x80, 0x35];
 fn wanderer(hosts: Vec<String>) -> Result<CreateVmRequest> {
     let mut request = micro("wanderer", &format!("micro.ip={WANDERER}/24"))?;
     request.set_ha(HaPolicy::Auto);
-    request.nics = vec![card_in("private", WANDERER)];
+    request.nics = vec![private_nic("private", WANDERER)];
     request.affinity = Some(Affinity {
         hosts,
         ..Affinity::default()
@@ -39,10 +39,10 @@ fn wanderer(hosts: Vec<String>) -> Result<CreateVmRequest> {
 struct Wire(OwnedFd);
 
 impl Wire {
-    fn of(cluster: &HostedCluster, host: usize) -> Result<Self> {
+    fn of(cluster: &NamespaceCluster, host: usize) -> Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let open = || socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ALL));
-        Ok(Self(cluster.lab()[host].on_network(open)??))
+        Ok(Self(cluster.lab()[host].run_in_netns(open)??))
     }
 
     /// Looks for such a frame among those since the last call.
@@ -79,8 +79,8 @@ mod slow {
 
             let wire = Wire::of(&cluster, asks)?;
             let pings = format!("while :; do ping -c 1 -W 1 {WANDERER} >/dev/null & usleep 200000; done");
-            let asker = in_network("asker", cluster.name(asks), ("private", ASKER), &pings)?;
-            client.running(asker).await?;
+            let asker = micro_in_network("asker", cluster.name(asks), ("private", ASKER), &pings)?;
+            client.create_running(asker).await?;
             until("the VM to answer", BOOT, async || wire.carries(is_answer)).await?;
 
             cluster.lab()[dies].power_cut()?;
@@ -89,8 +89,8 @@ mod slow {
             let first = Instant::now();
             let wire = Wire::of(&cluster, asks)?;
             until("the VM to answer again", BOOT, async || wire.carries(is_answer)).await?;
-            let took = measured("a VM answers after its first packet on another host", first);
-            ensure!(took < FOUND_WITHIN, "{took:?}");
+            let took = report_elapsed("a VM answers after its first packet on another host", first);
+            ensure!(took < FOUND_TIMEOUT, "{took:?}");
             Ok(())
         });
     }

@@ -9,28 +9,28 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_tests::failover::watched;
 use plasmavmc_tests::lab::cluster::{
-    Client, HostedCluster, PUBLISHER, Publisher, bare, offer, pool_disk, small_images, until,
+    Client, NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare, catalogue_entry, pool_disk, small_images, until,
 };
 
 use super::{SOON, done};
 
 /// Hosts remove an image seconds after its last user has gone. If one cannot do it then, it tries again every 30 s.
-const CLEANED_WITHIN: Duration = Duration::from_secs(60);
+const CLEANED_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
     let names = ["used", "unused"];
-    let cluster = HostedCluster::build_with_images(2, &offers(&names));
+    let cluster = NamespaceCluster::build_with_images(2, &offers(&names));
     watched(cluster, &[], |cluster, _| async move {
         let files = small_images(cluster.lab().directory(), &names)?;
-        let _publisher = Publisher::start(&files, PUBLISHER).await?;
+        let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
         let client = cluster.client(0)?;
         done(&pulled(&client, "used").await?)?;
         done(&pulled(&cluster.client(1)?, "unused").await?)?;
         let (used, unused) = (pool_of(&cluster, 0), pool_of(&cluster, 1));
         ensure!(used.len() == 1 && unused.len() == 1, "{used:?} {unused:?}");
 
-        let vm = client.running(made_from("used", cluster.name(1))).await?;
+        let vm = client.create_running(made_from("used", cluster.name(1))).await?;
         let needed = &pool_of(&cluster, 1) - &unused;
         ensure!(needed.len() == 2 && needed.is_superset(&used), "{needed:?}");
         for name in names {
@@ -78,7 +78,7 @@ async fn pull(client: &Client, name: &str) -> Result<Operation> {
 /// Pulls an image, and returns the operation after its end.
 async fn pulled(client: &Client, name: &str) -> Result<Operation> {
     let begun = pull(client, name).await?;
-    client.until_ended(&begun.id, SOON).await
+    client.until_finished(&begun.id, SOON).await
 }
 
 /// Begins to pull a slow image, and waits until a part of it is there.
@@ -95,7 +95,7 @@ async fn pulled_in_part(client: &Client, name: &str) -> Result<Operation> {
 }
 
 /// The files in the pool of a host, without the marker that every pool has.
-fn pool_of(cluster: &HostedCluster, host: usize) -> BTreeSet<String> {
+fn pool_of(cluster: &NamespaceCluster, host: usize) -> BTreeSet<String> {
     let entries = std::fs::read_dir(cluster.dir(host).join("pools/default"));
     let entries = entries.into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -103,8 +103,8 @@ fn pool_of(cluster: &HostedCluster, host: usize) -> BTreeSet<String> {
 }
 
 /// Waits until only these files are left in the pool of a host.
-async fn until_left(cluster: &HostedCluster, host: usize, files: &BTreeSet<String>) -> Result<()> {
-    until("the rest to be removed", CLEANED_WITHIN, async || {
+async fn until_left(cluster: &NamespaceCluster, host: usize, files: &BTreeSet<String>) -> Result<()> {
+    until("the rest to be removed", CLEANED_TIMEOUT, async || {
         let found = pool_of(cluster, host);
         if found == *files {
             Ok(())
@@ -116,7 +116,10 @@ async fn until_left(cluster: &HostedCluster, host: usize, files: &BTreeSet<Strin
 }
 
 fn offers(names: &[&str]) -> String {
-    names.iter().map(|name| offer(name, &format!("{name}.qcow2"))).collect()
+    names
+        .iter()
+        .map(|name| catalogue_entry(name, &format!("{name}.qcow2")))
+        .collect()
 }
 
 mod slow {
@@ -125,25 +128,25 @@ mod slow {
     #[test]
     fn a_pull_goes_on_where_the_last_one_ended_and_a_forged_image_leaves_nothing() {
         let names = ["slow-and-cancelled", "slow-and-killed", "forged"];
-        let cluster = HostedCluster::build_with_images(1, &offers(&names));
+        let cluster = NamespaceCluster::build_with_images(1, &offers(&names));
         watched(cluster, &[], |cluster, _| async move {
             let files = small_images(cluster.lab().directory(), &names)?;
-            let _publisher = Publisher::start(&files, PUBLISHER).await?;
+            let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
             let client = cluster.client(0)?;
 
             let begun = pulled_in_part(&client, "slow-and-cancelled").await?;
             let request = CancelOperationRequest { id: begun.id.clone() };
             client.operations().cancel_operation(request).await?;
-            let ended = client.until_ended(&begun.id, SOON).await?;
+            let ended = client.until_finished(&begun.id, SOON).await?;
             ensure!(ended.state() == operation::State::Cancelled, "{ended:?}");
             // From its beginning, it would be slow again.
             done(&pulled(&client, "slow-and-cancelled").await?)?;
 
             let begun = pulled_in_part(&client, "slow-and-killed").await?;
             cluster.server(0).context("a server")?.kill();
-            cluster.serve(0, &[])?;
-            cluster.until_whole(0, 1).await?;
-            let ended = client.until_ended(&begun.id, SOON).await?;
+            cluster.start_server(0, &[])?;
+            cluster.until_formed(0, 1).await?;
+            let ended = client.until_finished(&begun.id, SOON).await?;
             let error = ended.error.clone().unwrap_or_default();
             ensure!(error.reason == "HOST_LOST", "{ended:?}");
             done(&pulled(&client, "slow-and-killed").await?)?;

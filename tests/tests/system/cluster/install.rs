@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::cluster::{Cluster, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, until, with_cluster};
 
 use super::vms::disks::typed;
 use super::{BOOT, only_qemu};
@@ -13,7 +13,7 @@ const SECTOR: usize = 2048;
 /// Where the BIOS puts the program that it boots.
 const LOADED_AT: usize = 0x7c00;
 /// Hosts remove an image seconds after its last user has gone. If one cannot do it then, it tries again every 30 s.
-const CLEANED_WITHIN: Duration = Duration::from_secs(60);
+const CLEANED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes the program that the BIOS has loaded behind this one to the first sector of the first disk.
 const INSTALL: [u8; 18] = [
@@ -70,7 +70,7 @@ fn installer(label: &str) -> Vec<u8> {
 }
 
 /// Whether the VM has printed this.
-async fn says(cluster: &Cluster, words: &str) -> Result<(), String> {
+async fn says(cluster: &LoopbackCluster, words: &str) -> Result<(), String> {
     let said = typed(cluster, "vm console old").await;
     let said = said.map_err(|error| format!("{error:#}"))?;
     if said.contains(words) { Ok(()) } else { Err(said) }
@@ -85,12 +85,12 @@ fn opened(qemu: i32) -> Result<BTreeSet<String>> {
 }
 
 /// Waits until the pools of all hosts have only these images.
-async fn until_left(cluster: &Cluster, images: &BTreeSet<String>) -> Result<()> {
+async fn until_left(cluster: &LoopbackCluster, images: &BTreeSet<String>) -> Result<()> {
     let pools = typed(cluster, "pool list").await?;
     let pools = pools.lines().filter(|line| line.starts_with("default "));
     let pools: Vec<&str> = pools.filter_map(|line| line.split_whitespace().last()).collect();
     ensure!(pools.len() == 2, "{pools:?}");
-    until("the other images to be removed", CLEANED_WITHIN, async || {
+    until("the other images to be removed", CLEANED_TIMEOUT, async || {
         let entries = pools.iter().flat_map(std::fs::read_dir).flatten().flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
         let found: BTreeSet<String> = names.filter(|name| name.starts_with("image-")).collect();

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation};
-use plasmavmc_tests::lab::cluster::{HostedCluster, in_network, until};
-use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro_in_network, until};
+use plasmavmc_tests::lab::hosts::HostDiskKind;
 use plasmavmc_tests::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
 use plasmavmc_tests::replicas::hosts_of;
 use plasmavmc_types::Volume;
 
-fn on_three(test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
-    let cluster = HostedCluster::build_for_migrations(HOSTS).unwrap();
+fn on_three(test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
+    let cluster = NamespaceCluster::build_for_migrations(HOSTS).unwrap();
     let outcome = cluster.run(async || {
         form(&cluster).await?;
         test(&cluster).await
@@ -26,15 +26,15 @@ fn on_three(test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
 }
 
 /// Runs the CLI, and checks whether it succeeds and what it says.
-async fn typed(cluster: &HostedCluster, line: &str, succeeds: bool, says: &str) -> Result<String> {
+async fn typed(cluster: &NamespaceCluster, line: &str, succeeds: bool, says: &str) -> Result<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let (is_done, said) = cluster.runs(0, &cluster.programs().cli, &words, SETTLES).await?;
+    let (is_done, said) = cluster.run_program(0, &cluster.programs().cli, &words, SETTLES).await?;
     ensure!(is_done == succeeds && said.contains(says), "{line}: {said}");
     Ok(said)
 }
 
 /// A VM without a guest, which prefers the first host.
-async fn create(cluster: &HostedCluster, name: &str, more: &str) -> Result<Vm> {
+async fn create(cluster: &NamespaceCluster, name: &str, more: &str) -> Result<Vm> {
     let line = format!("vm create {name} --vcpus 1 --memory 128M --agent none --prefer-host h1 {more}");
     typed(cluster, &line, true, "").await?;
     cluster.client(0)?.until_state(name, State::Running, SETTLES).await
@@ -48,11 +48,11 @@ fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
         let from = guest.vm.host.clone();
         let rather = format!("--prefer-host {from}");
         typed(cluster, &format!("vm update guest-0 {rather}"), true, "").await?;
-        let local = "--vcpus 1 --memory 128M --agent none --disk pool=default,size=8M --copies 1";
+        let local = "--vcpus 1 --memory 128M --agent none --disk pool=default,size=8M --replicas 1";
         typed(cluster, &format!("vm create local {local} {rather}"), true, "").await?;
 
         // The VM whose disk would have to be copied does not wait for the end of this hour.
-        let line = format!("host prepare-shutdown {from} --migrate-for 1h --within 1s");
+        let line = format!("host prepare-shutdown {from} --migrate-for 1h --guest-timeout 1s");
         typed(cluster, &line, true, "guest-0: running on").await?;
         guest.settle(cluster).await?;
         guest.check().await?;
@@ -76,7 +76,7 @@ fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
 
 #[test]
 fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
-    let cluster = HostedCluster::build_for_migrations(HOSTS).unwrap();
+    let cluster = NamespaceCluster::build_for_migrations(HOSTS).unwrap();
     let older = cluster.lab().directory().join("qemu-without-avx2");
     let script = "#!/bin/sh\nexec qemu-system-x86_64 \"$@\" -global max-x86_64-cpu.avx2=off\n";
     std::fs::write(&older, script).unwrap();
@@ -115,17 +115,17 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
     on_three(async |cluster| {
         let client = cluster.client(0)?;
         // It accepts one connection, and no other one after that.
-        let listens = in_network(
+        let listens = micro_in_network(
             "one",
             cluster.name(0),
             ("private", "10.90.1.20"),
             "nc -l -p 7 -e /bin/sh",
         )?;
         let talks = "while :; do while echo touch /heard; do usleep 100000; done | nc 10.90.1.20 7; sleep 1; done";
-        let mut moves = in_network("two", cluster.name(0), ("private", "10.90.1.21"), talks)?;
+        let mut moves = micro_in_network("two", cluster.name(0), ("private", "10.90.1.21"), talks)?;
         moves.affinity = None;
-        client.running(listens).await?;
-        let from = cluster.host_called(&client.running(moves).await?.host)?;
+        client.create_running(listens).await?;
+        let from = cluster.host_index(&client.create_running(moves).await?.host)?;
         let hears = async || {
             let words = [
                 "guest",
@@ -136,7 +136,7 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
                 "-c",
                 "rm -f /heard; sleep 1; test -e /heard",
             ];
-            let (has_heard, said) = cluster.runs(0, &cluster.programs().cli, &words, SETTLES).await?;
+            let (has_heard, said) = cluster.run_program(0, &cluster.programs().cli, &words, SETTLES).await?;
             ensure!(has_heard, "{said}");
             Ok(())
         };
@@ -153,9 +153,9 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
 #[test]
 fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
     on_three(async |cluster| {
-        let vm = create(cluster, "db", "--disk pool=default,size=8M --copies 1").await?;
+        let vm = create(cluster, "db", "--disk pool=default,size=8M --replicas 1").await?;
         // A file where the copy needs a directory.
-        std::fs::write(cluster.own_pool(1).join(format!(".copy.{}", vm.id)), "")?;
+        std::fs::write(cluster.local_pool(1).join(format!(".copy.{}", vm.id)), "")?;
         typed(cluster, "vm migrate db h2", false, "disk replication").await?;
         ensure!(cluster.client(0)?.get("db").await?.pid == vm.pid);
         typed(cluster, "vm migrate db h3", true, "running on h3")
@@ -173,7 +173,7 @@ mod slow {
             let client = cluster.client(0)?;
             let mut guest = Guest::start(cluster, 0, Disks::Local, 256).await?;
             let (vm, name) = (guest.vm.clone(), guest.vm.name.clone());
-            let to = (cluster.host_called(&vm.host)? + 1) % HOSTS;
+            let to = (cluster.host_index(&vm.host)? + 1) % HOSTS;
             let slowly = async || {
                 let operation = begin(&client, &vm.id, cluster.name(to), 1).await?;
                 until("progress", SETTLES, async || {
@@ -207,7 +207,7 @@ mod slow {
 
             let id = slowly().await?;
             client.stop(&vm.id, true).await?;
-            ensure!(client.until_ended(&id, SETTLES).await?.state() == operation::State::Failed);
+            ensure!(client.until_finished(&id, SETTLES).await?.state() == operation::State::Failed);
             until("both QEMUs to end", SETTLES, async || {
                 ensure!((0..HOSTS).all(|host| qemus_of(cluster, host, &vm.id).is_empty()));
                 Ok(())
@@ -224,7 +224,7 @@ mod slow {
     fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
         on_three(async |cluster| {
             let shared = "--disk pool=shared,size=8M";
-            let local = "--disk pool=default,size=8M --copies 1";
+            let local = "--disk pool=default,size=8M --replicas 1";
             let moving = [
                 ("diskless", String::new()),
                 ("uefi-shared", format!("{shared} --uefi")),
@@ -278,18 +278,18 @@ mod slow {
     #[test]
     fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
         const DATA_MB: usize = 700;
-        let cluster = HostedCluster::build_with(HOSTS, DiskPlan::Limited { mib: 1024 }).unwrap();
+        let cluster = NamespaceCluster::build_with(HOSTS, HostDiskKind::Limited { mib: 1024 }).unwrap();
         let outcome = cluster.run(async || {
             let cluster = &cluster;
             cluster.form().await?;
             let vm = create(
                 cluster,
                 "large",
-                &format!("--disk pool=default,size={DATA_MB}M,format=raw --copies 1"),
+                &format!("--disk pool=default,size={DATA_MB}M,format=raw --replicas 1"),
             )
             .await?;
             let files = |host| -> Result<Vec<PathBuf>> {
-                let all = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+                let all = std::fs::read_dir(cluster.local_pool(host))?.flatten();
                 let names = all.filter(|it| {
                     it.file_name()
                         .to_str()
@@ -299,7 +299,7 @@ mod slow {
             };
             let data = vec![1; DATA_MB << 20];
             File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
-            std::fs::write(cluster.own_pool(1).join("ballast"), &data)?;
+            std::fs::write(cluster.local_pool(1).join("ballast"), &data)?;
             typed(cluster, "vm migrate large h2", false, "insufficient space").await?;
             until("the empty copy to be deleted", SETTLES, async || {
                 ensure!(files(1)?.is_empty());
@@ -353,10 +353,10 @@ mod slow {
             // The firmware writes its boot entries when it runs for the first time. Variables are named in UTF-16.
             let entry: Vec<u8> = "BootOrder".bytes().flat_map(|letter| [letter, 0]).collect();
             let has_entries = |host| {
-                let vars = std::fs::read(cluster.own_pool(host).join(&name));
+                let vars = std::fs::read(cluster.local_pool(host).join(&name));
                 vars.is_ok_and(|vars| vars.windows(entry.len()).any(|part| part == entry))
             };
-            let from = cluster.host_called(&vm.host)?;
+            let from = cluster.host_index(&vm.host)?;
             until("boot entries", SETTLES, async || {
                 has_entries(from).then_some(()).ok_or("none")
             })

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{Operation, Vm, operation};
-use plasmavmc_tests::lab::cluster::Cluster;
+use plasmavmc_tests::lab::cluster::LoopbackCluster;
 
 /// For short waits. Generous, because a machine that runs two tests at a time is slow. The times that users are
 /// promised are measured and printed.
@@ -31,8 +31,8 @@ pub const SOON: Duration = Duration::from_secs(30);
 pub const BOOT: Duration = Duration::from_secs(120);
 
 /// The only QEMU of a VM.
-pub fn only_qemu(cluster: &Cluster, vm: &Vm) -> Result<i32> {
-    let pids = cluster.site().qemus_of(&vm.id);
+pub fn only_qemu(cluster: &LoopbackCluster, vm: &Vm) -> Result<i32> {
+    let pids = cluster.sandbox().vm_qemus(&vm.id);
     ensure!(pids.len() == 1, "{} has the QEMUs {pids:?}", vm.name);
     pids.first().copied().context("one")
 }

@@ -1,6 +1,6 @@
 //! VMs come from other systems, and go back. A test plays the Proxmox host: its files, `qm` and `pvesm`.
 
-use plasmavmc_tests::lab::cluster::HostedCluster;
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
 use plasmavmc_tests::snapshots::script;
 
 use super::snapshots::with;
@@ -95,7 +95,7 @@ plasmavmc vm start shop; says running plasmavmc vm list
 
 #[test]
 fn a_vm_comes_from_proxmox_with_its_last_writes_and_goes_back() {
-    with(HostedCluster::build(1), async |cluster| {
+    with(NamespaceCluster::build(1), async |cluster| {
         script(cluster, 0, &format!("{PROXMOX}{STEPS}")).await.map(drop)
     });
 }
@@ -140,7 +140,7 @@ mod slow {
 
     #[test]
     fn vms_come_from_ova_files_disks_and_libvirt_and_bring_no_other_file_along() {
-        with(HostedCluster::build(1), async |cluster| {
+        with(NamespaceCluster::build(1), async |cluster| {
             let ovf = include_str!("../../../../plasmavmc-cli/src/import/tests/vmware.ovf");
             std::fs::write(cluster.lab().directory().join("shop.ovf"), ovf)?;
             script(cluster, 0, FILES).await.map(drop)

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Vm, host};
 use plasmavmc_tests::failover::{movable, running_leased};
-use plasmavmc_tests::lab::cluster::{Cluster, Node, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, Node, until, with_cluster};
 
 use super::{SOON, only_qemu};
 
@@ -13,7 +13,7 @@ const ACCEPT: &str = "--i-accept-that-what-only-the-lost-members-knew-is-lost";
 const RECOVERED: u64 = 1 << 32;
 
 /// A leased VM on one host.
-async fn vm_on(cluster: &Cluster, node: &Node, name: &str) -> Result<Vm> {
+async fn vm_on(cluster: &LoopbackCluster, node: &Node, name: &str) -> Result<Vm> {
     let client = node.client()?;
     for other in cluster.others(node) {
         client.drain(&other.name).await?;
@@ -26,16 +26,16 @@ async fn vm_on(cluster: &Cluster, node: &Node, name: &str) -> Result<Vm> {
     Ok(vm)
 }
 
-fn refused(cluster: &Cluster, node: &Node, more: &[&str], why: &str) -> Result<()> {
+fn refused(cluster: &LoopbackCluster, node: &Node, more: &[&str], why: &str) -> Result<()> {
     let (is_done, said) = node.recover(cluster.programs(), more)?;
     ensure!(!is_done && said.contains(why), "{said}");
     Ok(())
 }
 
 /// Simulates a power cut of one node: kills its server and its QEMUs.
-fn switch_off(cluster: &Cluster, node: &Node) -> Result<()> {
+fn switch_off(cluster: &LoopbackCluster, node: &Node) -> Result<()> {
     node.kill();
-    for pid in cluster.site().qemus(node.dir()) {
+    for pid in cluster.sandbox().qemus(node.dir()) {
         rustix::process::kill_process(pid, rustix::process::Signal::KILL)?;
     }
     Ok(())
@@ -69,9 +69,9 @@ fn one_member_goes_on_when_the_others_are_lost_for_good() {
 }
 
 /// One member forms a new cluster, and the VMs that it knew to run on it run there again.
-async fn goes_on_anew(cluster: &Cluster, left: &Node, before: &str, kept: &Vm) -> Result<()> {
+async fn goes_on_anew(cluster: &LoopbackCluster, left: &Node, before: &str, kept: &Vm) -> Result<()> {
     cluster.restart(left, &[])?;
-    let client = cluster.until_serves(left).await?;
+    let client = cluster.until_serving(left).await?;
     let status = client.status().await?;
     ensure!(status.cluster_id != before && status.members.len() == 1, "{status:?}");
     let after = client.create(movable("after")).await?;
@@ -86,7 +86,7 @@ async fn goes_on_anew(cluster: &Cluster, left: &Node, before: &str, kept: &Vm) -
 }
 
 /// A member that returns with its old data does not belong to the recovered cluster.
-async fn nobody_comes_back_as_he_was(cluster: &Cluster, left: &Node, back: &Node, before: &str) -> Result<()> {
+async fn nobody_comes_back_as_he_was(cluster: &LoopbackCluster, left: &Node, back: &Node, before: &str) -> Result<()> {
     cluster.restart(back, &[])?;
     let old = back.client()?;
     until("the old member to be there, without a quorum", SOON, async || {
@@ -105,10 +105,10 @@ async fn nobody_comes_back_as_he_was(cluster: &Cluster, left: &Node, back: &Node
 }
 
 /// The VMs of the lost host stay assigned to it until an operator confirms that the host is off.
-async fn confirmed_off_it_moves(cluster: &Cluster, left: &Node, lost: &Node, stranded: &Vm) -> Result<()> {
+async fn confirmed_off_it_moves(cluster: &LoopbackCluster, left: &Node, lost: &Node, stranded: &Vm) -> Result<()> {
     let client = left.client()?;
     cluster
-        .until_host(&client, &lost.name, host::State::Fenced, SOON)
+        .until_host_state(&client, &lost.name, host::State::Fenced, SOON)
         .await?;
     let seen = client.get(&stranded.id).await?;
     ensure!(
@@ -137,7 +137,7 @@ mod slow {
             let kept = vm_on(&cluster, left, "kept").await?;
             let stranded = vm_on(&cluster, lost, "stranded").await?;
             let before = client.status().await?.cluster_id;
-            let file = cluster.site().directory().join("store.backup");
+            let file = cluster.sandbox().directory().join("store.backup");
             left.back_up(cluster.programs(), &file)?;
             let later = vm_on(&cluster, left, "later").await?;
             for node in [left, lost, other] {
@@ -147,7 +147,7 @@ mod slow {
             refused(&cluster, left, &backup, "already contains a store")?;
             std::fs::remove_dir_all(left.dir().join("chainfire"))?;
             refused(&cluster, left, &backup, "nothing was changed")?;
-            let spoilt = cluster.site().directory().join("spoilt.backup");
+            let spoilt = cluster.sandbox().directory().join("spoilt.backup");
             let mut bytes = std::fs::read(&file)?;
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;

@@ -9,10 +9,10 @@ use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host};
 use plasmavmc_tests::failover::{Sampler, signal, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{Client, HostedCluster, bare, measured, pool_disk, until};
-use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare, pool_disk, report_elapsed, until};
+use plasmavmc_tests::lab::hosts::HostDiskKind;
 use plasmavmc_tests::replicas::{
-    Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
+    Journal, PROTECTED_TIMEOUT, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
 };
 use plasmavmc_tests::snapshots::script;
 use rustix::process::Signal;
@@ -21,13 +21,13 @@ use super::snapshots::with;
 
 const WITNESS: usize = 2;
 
-fn with_a_witness(test: impl AsyncFnOnce(&HostedCluster, Client) -> Result<()> + Send) {
+fn with_a_witness(test: impl AsyncFnOnce(&NamespaceCluster, Client) -> Result<()> + Send) {
     with_three(&["--witness"], test);
 }
 
 /// The last host joins with these arguments.
-fn with_three(last: &[&str], test: impl AsyncFnOnce(&HostedCluster, Client) -> Result<()> + Send) {
-    let cluster = HostedCluster::build_rebooting(3).unwrap();
+fn with_three(last: &[&str], test: impl AsyncFnOnce(&NamespaceCluster, Client) -> Result<()> + Send) {
+    let cluster = NamespaceCluster::build_rebootable(3).unwrap();
     let sampler = Sampler::start(cluster.lab().directory());
     let outcome = cluster.run(async || {
         cluster.form_with(last).await?;
@@ -40,16 +40,16 @@ fn with_three(last: &[&str], test: impl AsyncFnOnce(&HostedCluster, Client) -> R
 }
 
 /// Runs the CLI on a host that is on. Returns whether it has succeeded, and its output.
-async fn typed(cluster: &HostedCluster, host: usize, line: &str) -> Result<(bool, String)> {
+async fn typed(cluster: &NamespaceCluster, host: usize, line: &str) -> Result<(bool, String)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     cluster
-        .runs(host, &cluster.programs().cli, &words, PROTECTED_WITHIN)
+        .run_program(host, &cluster.programs().cli, &words, PROTECTED_TIMEOUT)
         .await
 }
 
 /// Waits until the guest is protected, and checks that both copies are equal and have all of its writes.
-async fn nothing_is_lost(cluster: &HostedCluster, client: &Client, id: &str, journal: &Journal) -> Result<Vm> {
-    let (vm, compared) = until("both copies to be read", PROTECTED_WITHIN, async || {
+async fn nothing_is_lost(cluster: &NamespaceCluster, client: &Client, id: &str, journal: &Journal) -> Result<Vm> {
+    let (vm, compared) = until("both copies to be read", PROTECTED_TIMEOUT, async || {
         journal.writes().await?;
         let vm = until_protected(client, id).await?;
         let compared = compare(cluster, client, &vm, journal).await?;
@@ -67,7 +67,7 @@ async fn nothing_is_lost(cluster: &HostedCluster, client: &Client, id: &str, jou
 #[test]
 fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
     with_a_witness(async |cluster, client| {
-        let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+        let id = client.create_running(journaling("db", DiskFormat::Qcow2)?).await?.id;
         let journal = Journal::of(cluster, &id);
         let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
         let (owner, replica) = hosts_of(cluster, &first)?;
@@ -86,8 +86,8 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
 
         let cut = Instant::now();
         cluster.lab()[owner].power_cut()?;
-        let moved = until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
-        measured("a VM with a replica runs elsewhere", cut);
+        let moved = until_elsewhere(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
+        report_elapsed("a VM with a replica runs elsewhere", cut);
         let said = journal.writes().await?;
         ensure!(said.lost == 0 && said.boots == 3, "{said:?}");
         let (_, shown) = typed(cluster, replica, "vm get db").await?;
@@ -112,7 +112,7 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
 #[test]
 fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
     with_a_witness(async |cluster, client| {
-        let id = client.running(journaling("db", DiskFormat::Raw)?).await?.id;
+        let id = client.create_running(journaling("db", DiskFormat::Raw)?).await?.id;
         Journal::of(cluster, &id).writes().await?;
         for after_ms in (0..400).step_by(20) {
             let (_, replica) = hosts_of(cluster, &until_protected(&client, &id).await?)?;
@@ -137,8 +137,8 @@ fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
 }
 
 /// The names in a host's pool that belong to a VM.
-fn files_of(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<Vec<String>> {
-    let entries = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+fn files_of(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<Vec<String>> {
+    let entries = std::fs::read_dir(cluster.local_pool(host))?.flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     Ok(names.filter(|name| name.contains(&vm.id)).collect())
 }
@@ -149,15 +149,15 @@ fn without_guest() -> CreateVmRequest {
     request.disks[0].size_mb = 8;
     request.disks[0].set_format(DiskFormat::Raw);
     request.set_ha(HaPolicy::On);
-    request.copies = 2;
+    request.replicas = 2;
     request
 }
 
 /// Cuts the power of the replica's host, and waits until the VM goes on alone and that host is given up.
-async fn lose_replica(cluster: &HostedCluster, client: &Client, vm: &Vm) -> Result<()> {
+async fn lose_replica(cluster: &NamespaceCluster, client: &Client, vm: &Vm) -> Result<()> {
     let (_, replica) = hosts_of(cluster, vm)?;
     cluster.lab()[replica].power_cut()?;
-    until("the VM to go on alone", PROTECTED_WITHIN, async || {
+    until("the VM to go on alone", PROTECTED_TIMEOUT, async || {
         let (seen, hosts) = (client.get(&vm.id).await?, client.list_hosts().await?);
         let is_fenced = |host: &Host| host.name == cluster.name(replica) && host.fenced_at_ms > 0;
         let is_alone = !seen.leased && in_sync(&seen) == [vm.host.clone()];
@@ -167,8 +167,8 @@ async fn lose_replica(cluster: &HostedCluster, client: &Client, vm: &Vm) -> Resu
     .await
 }
 
-async fn until_kept_aside(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<()> {
-    until("the old file to be kept aside", PROTECTED_WITHIN, async || {
+async fn until_kept_aside(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<()> {
+    until("the old file to be kept aside", PROTECTED_TIMEOUT, async || {
         let files = files_of(cluster, host, vm)?;
         ensure!(files.iter().any(|name| name.ends_with(".aside-1")), "{files:?}");
         Ok(())
@@ -189,16 +189,16 @@ mod slow {
         with_three(&[], async |cluster, client| {
             let mut request = journaling("db", DiskFormat::Raw)?;
             request.set_ha(HaPolicy::On);
-            request.copies = 0;
+            request.replicas = 0;
             // It is refused until the server knows of three voters, and of the room in their pools.
-            let create = async || client.running(request.clone()).await;
-            let id = until("a VM that can fail over", PROTECTED_WITHIN, create).await?.id;
+            let create = async || client.create_running(request.clone()).await;
+            let id = until("a VM that can fail over", PROTECTED_TIMEOUT, create).await?.id;
             let journal = Journal::of(cluster, &id);
             let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
             let (owner, replica) = hosts_of(cluster, &first)?;
             let (is_done, said) = typed(cluster, owner, &format!("host drain {}", cluster.name(replica))).await?;
             ensure!(is_done, "{said}");
-            until("the old replica to be deleted", PROTECTED_WITHIN, async || {
+            until("the old replica to be deleted", PROTECTED_TIMEOUT, async || {
                 let files = files_of(cluster, replica, &first)?;
                 ensure!(files.is_empty(), "{files:?}");
                 Ok(())
@@ -215,7 +215,7 @@ mod slow {
 
             let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host --migrate-for 0s").await?;
             ensure!(is_done, "{said}");
-            until_elsewhere(cluster, replica, &moved, PROTECTED_WITHIN).await?;
+            until_elsewhere(cluster, replica, &moved, PROTECTED_TIMEOUT).await?;
             let said = journal.writes().await?;
             ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
             Ok(())
@@ -225,7 +225,7 @@ mod slow {
     #[test]
     fn an_older_replica_is_used_only_if_an_operator_accepts_the_loss() {
         with_a_witness(async |cluster, client| {
-            let id = client.running(without_guest()).await?.id;
+            let id = client.create_running(without_guest()).await?.id;
             let vm = until_protected(&client, &id).await?;
             let (owner, replica) = hosts_of(cluster, &vm)?;
             lose_replica(cluster, &client, &vm).await?;
@@ -233,7 +233,7 @@ mod slow {
             cluster.boot(replica)?;
 
             let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
-            until("the cost to be told", PROTECTED_WITHIN, async || {
+            until("the cost to be told", PROTECTED_TIMEOUT, async || {
                 let (is_done, said) = typed(cluster, replica, &recover).await?;
                 ensure!(!is_done && said.contains("would be lost"), "{said}");
                 Ok(())
@@ -242,7 +242,7 @@ mod slow {
             ensure!(client.get(&id).await?.host == vm.host && cluster.qemus(replica).is_empty());
             let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
             ensure!(is_done, "{said}");
-            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
+            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
 
             // What only the first host had is not overwritten.
             cluster.boot(owner)?;
@@ -254,7 +254,7 @@ mod slow {
     #[test]
     fn kept_disks_are_taken_from_the_host_that_has_the_newest_data() {
         with_a_witness(async |cluster, client| {
-            let id = client.running(without_guest()).await?.id;
+            let id = client.create_running(without_guest()).await?.id;
             let mut vm = until_protected(&client, &id).await?;
             for is_replica_away in [false, true] {
                 let (owner, replica) = hosts_of(cluster, &vm)?;
@@ -267,7 +267,7 @@ mod slow {
                 ensure!(files_of(cluster, replica, &vm)?.is_empty() != is_replica_away);
                 if is_replica_away {
                     cluster.boot(replica)?;
-                    until("the host to be back", PROTECTED_WITHIN, async || {
+                    until("the host to be back", PROTECTED_TIMEOUT, async || {
                         let hosts = client.list_hosts().await?;
                         let alive = hosts.iter().filter(|host| host.state() == host::State::Alive);
                         ensure!(alive.count() == 2, "{hosts:?}");
@@ -278,7 +278,7 @@ mod slow {
                 let mut heir = without_guest();
                 heir.disks[0].kept_from = vm.id;
                 heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(replica)];
-                let id = client.running(heir).await?.id;
+                let id = client.create_running(heir).await?.id;
                 vm = until_protected(&client, &id).await?;
                 ensure!(vm.host == cluster.name(owner) && file_of(cluster, owner, &vm).metadata()?.ino() == file);
             }
@@ -289,7 +289,7 @@ mod slow {
     #[test]
     fn if_all_copies_are_restored_from_backups_an_operator_chooses_one() {
         with_a_witness(async |cluster, client| {
-            let id = client.running(without_guest()).await?.id;
+            let id = client.create_running(without_guest()).await?.id;
             let vm = until_protected(&client, &id).await?;
             let (owner, replica) = hosts_of(cluster, &vm)?;
             for host in [owner, replica] {
@@ -297,11 +297,11 @@ mod slow {
             }
             for host in [owner, replica] {
                 // As in a backup from before the first stamp.
-                std::fs::remove_file(cluster.own_pool(host).join(".plasmavmc/stamp"))?;
+                std::fs::remove_file(cluster.local_pool(host).join(".plasmavmc/stamp"))?;
                 cluster.boot(host)?;
             }
             let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
-            until("the backup to be offered", PROTECTED_WITHIN, async || {
+            until("the backup to be offered", PROTECTED_TIMEOUT, async || {
                 let (is_done, said) = typed(cluster, replica, &recover).await?;
                 ensure!(!is_done && said.contains("dates from the backup"), "{said}");
                 Ok(())
@@ -309,7 +309,7 @@ mod slow {
             .await?;
             let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
             ensure!(is_done, "{said}");
-            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
+            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
             until_kept_aside(cluster, owner, &vm).await?;
             until_protected(&client, &id).await.map(drop)
         });
@@ -318,22 +318,24 @@ mod slow {
     #[test]
     fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
         with_a_witness(async |cluster, client| {
-            let id = client.running(without_guest()).await?.id;
+            let id = client.create_running(without_guest()).await?.id;
             let vm = until_protected(&client, &id).await?;
             let (owner, replica) = hosts_of(cluster, &vm)?;
             let backup = cluster.lab().directory().join("backup");
-            copy_all(&cluster.own_pool(replica), &backup)?;
+            copy_all(&cluster.local_pool(replica), &backup)?;
             // Each export raises the stamp of the pool, as each minute does.
             client.stop(&id, true).await?;
             client.start(&id).await?;
             until_protected(&client, &id).await?;
 
             lose_replica(cluster, &client, &vm).await?;
-            copy_all(&backup, &cluster.own_pool(replica))?;
+            copy_all(&backup, &cluster.local_pool(replica))?;
             cluster.boot(replica)?;
             until_kept_aside(cluster, replica, &vm).await?;
             let is_back = |seen: &Vm| is_protected(seen) && file_of(cluster, replica, &vm).exists();
-            client.until_vm(&id, "a new replica", PROTECTED_WITHIN, is_back).await?;
+            client
+                .until_vm(&id, "a new replica", PROTECTED_TIMEOUT, is_back)
+                .await?;
 
             // From here on, the VM keeps its QEMU. Both copies grow.
             let pid = client.get(&id).await?.pid;
@@ -345,19 +347,19 @@ mod slow {
                     .is_ok_and(|file| file.len() == 16 << 20)
             };
             let has_grown = |seen: &Vm| is_grown(owner) && is_grown(replica) && is_protected(seen);
-            client.until_vm(&id, "it to grow", PROTECTED_WITHIN, has_grown).await?;
+            client.until_vm(&id, "it to grow", PROTECTED_TIMEOUT, has_grown).await?;
 
             // Other changes of its disks wait until it has one copy.
             let add = "vm update db --disk pool=default,size=8M";
             let (is_done, said) = typed(cluster, owner, add).await?;
             ensure!(!is_done && said.contains("set the copies of VM"), "{said}");
-            ensure!(typed(cluster, owner, "vm update db --ha auto --copies 1").await?.0);
+            ensure!(typed(cluster, owner, "vm update db --ha auto --replicas 1").await?.0);
             let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
             client
                 .until_vm(&id, "it to have one copy", Duration::from_secs(60), is_plain)
                 .await?;
             ensure!(!file_of(cluster, replica, &vm).exists());
-            for line in [add, "vm update db --copies 2"] {
+            for line in [add, "vm update db --replicas 2"] {
                 let (is_done, said) = typed(cluster, owner, line).await?;
                 ensure!(is_done && !said.contains("restart to apply"), "{line}: {said}");
             }
@@ -373,9 +375,9 @@ mod slow {
 
     #[test]
     fn a_guest_goes_on_while_the_disk_of_its_replica_hangs() {
-        with(HostedCluster::build_with_volatile_pools(3), async |cluster| {
+        with(NamespaceCluster::build_with_volatile_pools(3), async |cluster| {
             let client = cluster.client(0)?;
-            let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journaling("db", DiskFormat::Qcow2)?).await?.id;
             let journal = Journal::of(cluster, &id);
             let (_, replica) = hosts_of(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
             journal.writes().await?;
@@ -393,11 +395,11 @@ mod slow {
 
     #[test]
     fn a_guest_goes_on_while_the_disk_of_its_replica_is_full() {
-        let cluster = HostedCluster::build_with(3, DiskPlan::Limited { mib: 1024 }).unwrap();
+        let cluster = NamespaceCluster::build_with(3, HostDiskKind::Limited { mib: 1024 }).unwrap();
         let outcome = cluster.run(async || {
             cluster.form_with(&["--witness"]).await?;
             let client = cluster.client(WITNESS)?;
-            let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+            let id = client.create_running(journaling("db", DiskFormat::Qcow2)?).await?.id;
             let journal = Journal::of(&cluster, &id);
             let before = nothing_is_lost(&cluster, &client, &id, &journal).await?;
             let replica = &cluster.lab()[hosts_of(&cluster, &before)?.1];
@@ -405,7 +407,7 @@ mod slow {
             // Its journal grows, and so needs more of the thin disk.
             let is_alone = |vm: &Vm| in_sync(vm).len() == 1;
             client
-                .until_vm(&id, "the replica to leave", PROTECTED_WITHIN, is_alone)
+                .until_vm(&id, "the replica to leave", PROTECTED_TIMEOUT, is_alone)
                 .await?;
             journal.writes().await?;
             replica.free_disk()?;

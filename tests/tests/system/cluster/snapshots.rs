@@ -3,15 +3,15 @@
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskBus};
 use plasmavmc_tests::failover::until_elsewhere;
-use plasmavmc_tests::lab::cluster::{HostedCluster, SHARED_POOL, micro, pool_disk};
-use plasmavmc_tests::replicas::{Journal, PROTECTED_WITHIN, hosts_of, until_protected};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, SHARED_POOL, micro, pool_disk};
+use plasmavmc_tests::replicas::{Journal, PROTECTED_TIMEOUT, hosts_of, until_protected};
 use plasmavmc_tests::snapshots::{pairing, script};
 
-pub fn with(cluster: Result<HostedCluster>, test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
+pub fn with(cluster: Result<NamespaceCluster>, test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
     let cluster = cluster.unwrap();
     let outcome = cluster.run(async || {
         match cluster.lab().hosts().len() {
-            1 => cluster.found().await?,
+            1 => cluster.init().await?,
             _ => cluster.form().await?,
         }
         test(&cluster).await
@@ -29,7 +29,7 @@ pub fn with_disk(name: &str, pool: &str) -> Result<CreateVmRequest> {
         size_mb: 64,
         ..pool_disk(pool, "data")
     }];
-    request.copies = 1;
+    request.replicas = 1;
     Ok(request)
 }
 
@@ -42,8 +42,12 @@ layers() { [[ $(ls $POOL | grep -c "$1.*layer-") == $2 ]]; }
 
 #[test]
 fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
-    with(HostedCluster::build_rebooting(3), async |cluster| {
-        let id = cluster.client(0)?.running(pairing("db", "default", 2)?).await?.id;
+    with(NamespaceCluster::build_rebootable(3), async |cluster| {
+        let id = cluster
+            .client(0)?
+            .create_running(pairing("db", "default", 2)?)
+            .await?
+            .id;
         let journal = Journal::of(cluster, &id);
         let vm = until_protected(&cluster.client(0)?, &id).await?;
         let (owner, replica) = hosts_of(cluster, &vm)?;
@@ -55,7 +59,7 @@ fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
         journal.writes().await?;
 
         cluster.lab()[owner].power_cut()?;
-        until_elsewhere(cluster, third, &vm, PROTECTED_WITHIN).await?;
+        until_elsewhere(cluster, third, &vm, PROTECTED_TIMEOUT).await?;
         ensure!(journal.writes().await?.setbacks.is_empty());
         let revert = "plasmavmc vm snapshot revert db one; plasmavmc vm start db --wait=agent";
         script(cluster, third, revert).await?;
@@ -80,7 +84,7 @@ fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
         let vm = until_protected(&cluster.client(owner)?, &id).await?;
         journal.writes().await?;
         cluster.lab()[third].power_cut()?;
-        until_elsewhere(cluster, owner, &vm, PROTECTED_WITHIN).await?;
+        until_elsewhere(cluster, owner, &vm, PROTECTED_TIMEOUT).await?;
         let last = journal.writes().await?;
         ensure!(last.setbacks == said.setbacks && last.faults.is_empty(), "{last:?}");
         Ok(())
@@ -92,10 +96,10 @@ mod slow {
 
     #[test]
     fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() {
-        with(HostedCluster::build(1), async |cluster| {
+        with(NamespaceCluster::build(1), async |cluster| {
             let mut request = with_disk("web", "default")?;
             request.disks[0].set_bus(DiskBus::VirtioScsi);
-            let id = cluster.client(0)?.running(request).await?.id;
+            let id = cluster.client(0)?.create_running(request).await?.id;
             let steps = r#"
             put web one; says 'were frozen' plasmavmc vm snapshot create web one
             refuses 'snapshot one of VM web already exists' plasmavmc vm snapshot create web one
@@ -130,7 +134,7 @@ mod slow {
             script(cluster, 0, &format!("{PUT}{steps}")).await?;
             let mut heir = with_disk("heir", "default")?;
             (heir.disks[0].kept_from, heir.disks[0].size_mb) = (id.clone(), 80);
-            cluster.client(0)?.running(heir).await?;
+            cluster.client(0)?.create_running(heir).await?;
             let steps = format!(
             "has heir one; has heir last 3; layers data.{id} 0; plasmavmc vm snapshot create heir one; soon layers data 1
              plasmavmc vm delete heir --force; layers data 0"
@@ -147,9 +151,9 @@ mod slow {
 
     #[test]
     fn a_snapshot_that_the_replica_lacks_is_reported_and_survives_a_drain() {
-        with(HostedCluster::build(3), async |cluster| {
+        with(NamespaceCluster::build(3), async |cluster| {
             let steps = r#"
-            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --copies 2 --disk pool=default,size=8M
+            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --replicas 2 --disk pool=default,size=8M
             protected() { soon says '^replicas +protected' plasmavmc vm get db; }
             protected; home=$(plasmavmc vm get db | awk '$1 == "host" {print $2}')
             plasmavmc vm stop db --force; plasmavmc vm snapshot create db one; plasmavmc vm start db; protected
@@ -164,10 +168,10 @@ mod slow {
 
     #[test]
     fn a_deleted_snapshot_frees_space_in_a_nearly_full_pool_or_the_status_says_why_not() {
-        with(HostedCluster::build(1), async |cluster| {
+        with(NamespaceCluster::build(1), async |cluster| {
             let steps = r#"
             cp -a $POOL pool; mount -t tmpfs -o size=800M pool $POOL; cp -a pool/. $POOL
-            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --copies 1 --disk pool=default,size=1G,cache=writeback
+            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --replicas 1 --disk pool=default,size=1G,cache=writeback
             plasmavmc vm stop db --force
             write() { qemu-io -c "write -q $1 $2" $(ls $POOL/db-* | grep -v layer); }
             write 0 280M; plasmavmc vm snapshot create db old; write 0 280M; plasmavmc vm snapshot create db new
@@ -184,10 +188,13 @@ mod slow {
     #[test]
     fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
         with(
-            HostedCluster::build_with_pool(3, plasmavmc_tests::lab::hosts::DiskPlan::Directory),
+            NamespaceCluster::build_with_pool(3, plasmavmc_tests::lab::hosts::HostDiskKind::Directory),
             async |cluster| {
-                cluster.until_shared().await?;
-                cluster.client(0)?.running(with_disk("web", SHARED_POOL)?).await?;
+                cluster.until_pool_shared().await?;
+                cluster
+                    .client(0)?
+                    .create_running(with_disk("web", SHARED_POOL)?)
+                    .await?;
                 let steps = "put web one; plasmavmc vm snapshot create web one; put web two 1; plasmavmc vm migrate web
             has web one; has web two 1; put web three 2; plasmavmc vm snapshot create web two; put web four 3
             plasmavmc vm snapshot delete web one; plasmavmc vm migrate web; has web one; has web four 3

@@ -5,11 +5,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::machine::{Machine, Plug, launch};
-use plasmavmc_kvm::qga::ExecEnd;
-use plasmavmc_kvm::tap::{Networks, TapError, open_nic, tap_name};
-use plasmavmc_tests::lab::hosts::{DiskPlan, Lab, LabPlan};
-use plasmavmc_tests::lab::machine::{Place, boot_id, has_booted, micro};
+use plasmavmc_kvm::machine::{HotplugCommand, Machine, launch};
+use plasmavmc_kvm::qga::ExecExit;
+use plasmavmc_kvm::tap::{NetworkBridges, TapError, open_nic, tap_name};
+use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig};
+use plasmavmc_tests::lab::machine::{TestHost, boot_id, micro, wait_for_boot};
 use plasmavmc_types::{BridgeName, MacAddress, Nic, NicNetwork, ShortName, VmId, VmSpec};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use uuid::Uuid;
@@ -26,9 +26,9 @@ struct Wired(Lab);
 
 impl Wired {
     fn new() -> Result<Self> {
-        let plan = LabPlan {
+        let plan = LabConfig {
             hosts: 1,
-            disk: DiskPlan::Limited { mib: 8 },
+            disk: HostDiskKind::Limited { mib: 8 },
         };
         let wired = Self(Lab::build(plan)?);
         wired.ip(&["link", "add", BRIDGE, "mtu", MTU, "type", "bridge"])?;
@@ -37,7 +37,7 @@ impl Wired {
     }
 
     fn here<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
-        Ok(self.0[0].on_network(work)?)
+        Ok(self.0[0].run_in_netns(work)?)
     }
 
     fn ip(&self, args: &[&str]) -> Result<String> {
@@ -59,10 +59,10 @@ impl Wired {
         }
     }
 
-    async fn launch(&self, place: &Place, id: VmId, spec: VmSpec) -> Result<Machine> {
+    async fn launch(&self, place: &TestHost, id: VmId, spec: VmSpec) -> Result<Machine> {
         let open = |nic: &Nic| open_nic(nic, id, &networks()).map(|taps| (nic.name.clone(), taps));
         let taps = self.here(|| spec.nics.iter().map(open).collect::<Result<BTreeMap<_, _>, _>>())??;
-        let mut plan = place.plan(id, spec);
+        let mut plan = place.start_plan(id, spec);
         plan.taps = taps;
         Ok(launch(place.host(), plan).await?)
     }
@@ -72,8 +72,8 @@ fn label(text: &str) -> ShortName {
     ShortName::new(text).unwrap()
 }
 
-fn networks() -> Networks {
-    Networks::from([(label("blue"), BridgeName::new(BRIDGE).unwrap())])
+fn networks() -> NetworkBridges {
+    NetworkBridges::from([(label("blue"), BridgeName::new(BRIDGE).unwrap())])
 }
 
 fn on_bridge(name: &str, last: u8) -> Nic {
@@ -108,7 +108,7 @@ async fn reads(from: &Machine, address: &str, expected: &str) -> Result<()> {
 
 async fn shell(machine: &Machine, script: &str) -> Result<()> {
     let outcome = machine.agent().exec(&exec("/bin/sh", &["-c", script]), SOON).await?;
-    ensure!(outcome.end == ExecEnd::Exited(0), "{script}: {outcome:?}");
+    ensure!(outcome.end == ExecExit::Exited(0), "{script}: {outcome:?}");
     Ok(())
 }
 
@@ -140,15 +140,15 @@ mod slow {
             }
             left.cont().await?;
             right.cont().await?;
-            has_booted(&left).await?;
-            has_booted(&right).await?;
+            wait_for_boot(&left).await?;
+            wait_for_boot(&right).await?;
             let served = boot_id(&left).await?;
             reads(&right, "10.9.0.1", &served).await?;
 
             let card = on_bridge("net1", 3);
             let taps = wired.here(|| open_nic(&card, left_id, &networks()))??;
             let extra_tap = tap_name(left_id, &label("net1"));
-            left.plug(Plug::AddNic { nic: card, taps }).await?;
+            left.change_devices(HotplugCommand::AddNic { nic: card, taps }).await?;
             assert!(wired.has(&extra_tap));
             // Turns the first card off, so that only the new one can carry the traffic.
             let over = "until [ -e /sys/class/net/eth1 ]; do usleep 20000; done; ip link set eth0 down; \
@@ -157,7 +157,8 @@ mod slow {
             shell(&right, "ip addr add 10.10.0.2/24 dev eth0").await?;
             reads(&right, "10.10.0.1", &served).await?;
 
-            left.plug(Plug::RemoveNic { name: label("net1") }).await?;
+            left.change_devices(HotplugCommand::RemoveNic { name: label("net1") })
+                .await?;
             wired.loses(&extra_tap).await;
             left.kill().await?;
             wired.loses(&left_tap).await;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use plasmavmc_kvm::images::QemuImg;
-use plasmavmc_kvm::machine::{Machine, MachineError, Plug};
-use plasmavmc_tests::lab::machine::{Place, disk, has_booted, micro, paused};
+use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
+use plasmavmc_tests::lab::machine::{TestHost, disk, micro, paused_spec, wait_for_boot};
 use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName};
 
 use super::{SOON, at_a_place, exec};
@@ -15,7 +15,7 @@ fn disks_and_network_cards_come_and_go() {
     at_a_place(async |place| {
         let machine = place.launch(micro("plugs", "", |_| {})?).await?;
         machine.cont().await?;
-        has_booted(&machine).await?;
+        wait_for_boot(&machine).await?;
         disks_come_and_go_and_grow(&place, &machine).await?;
         network_cards_come_and_go(&machine).await?;
         machine.kill().await?;
@@ -23,19 +23,19 @@ fn disks_and_network_cards_come_and_go() {
     });
 }
 
-async fn disks_come_and_go_and_grow(place: &Place, machine: &Machine) -> Result<()> {
+async fn disks_come_and_go_and_grow(place: &TestHost, machine: &Machine) -> Result<()> {
     let images = QemuImg::find(None).await?;
     let image = place.directory().join("extra.qcow2");
     images
         .create("disks[0].location", &image, DiskFormat::Qcow2, 16)
         .await?;
     let extra = || disk("extra", &image, DiskFormat::Qcow2, 16).unwrap();
-    let add = || Plug::AddDisk {
+    let add = || HotplugCommand::AddDisk {
         disk: extra(),
         images: Vec::new(),
     };
-    machine.plug(add()).await?;
-    let again = machine.plug(add()).await.unwrap_err();
+    machine.change_devices(add()).await?;
+    let again = machine.change_devices(add()).await.unwrap_err();
     assert!(matches!(again, MachineError::DeviceExists { .. }), "{again}");
     let size = async || -> Result<String> {
         let cat = exec("/bin/sh", &["-c", "cat /sys/block/vda/size"]);
@@ -50,22 +50,27 @@ async fn disks_come_and_go_and_grow(place: &Place, machine: &Machine) -> Result<
     };
     is("32768").await;
     let name = ShortName::new("extra")?;
-    let shrink = Plug::ResizeDisk {
+    let shrink = HotplugCommand::ResizeDisk {
         name: name.clone(),
         size_mb: 8,
     };
-    let refused = machine.plug(shrink).await.unwrap_err();
+    let refused = machine.change_devices(shrink).await.unwrap_err();
     assert!(matches!(refused, MachineError::WouldShrink { .. }), "{refused}");
     machine
-        .plug(Plug::ResizeDisk {
+        .change_devices(HotplugCommand::ResizeDisk {
             name: name.clone(),
             size_mb: 32,
         })
         .await?;
     is("65536").await;
-    machine.plug(Plug::RemoveDisk { name: name.clone() }).await?;
+    machine
+        .change_devices(HotplugCommand::RemoveDisk { name: name.clone() })
+        .await?;
     is("").await;
-    let missing = machine.plug(Plug::RemoveDisk { name }).await.unwrap_err();
+    let missing = machine
+        .change_devices(HotplugCommand::RemoveDisk { name })
+        .await
+        .unwrap_err();
     assert!(matches!(missing, MachineError::NoSuchDevice { .. }), "{missing}");
     Ok(())
 }
@@ -74,7 +79,7 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
     let mac = MacAddress::new([0x52, 0x54, 0, 1, 2, 3])?;
     let net = Nic::new(ShortName::new("net0")?, mac, NicNetwork::User);
     machine
-        .plug(Plug::AddNic {
+        .change_devices(HotplugCommand::AddNic {
             nic: net,
             taps: Vec::new(),
         })
@@ -91,7 +96,7 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     machine
-        .plug(Plug::RemoveNic {
+        .change_devices(HotplugCommand::RemoveNic {
             name: ShortName::new("net0")?,
         })
         .await?;
@@ -102,7 +107,7 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
 #[test]
 fn a_picture_of_the_screen_is_a_png() {
     at_a_place(async |place| {
-        let machine = place.launch(paused("screen")?).await?;
+        let machine = place.launch(paused_spec("screen")?).await?;
         let picture = machine.screenshot().await?;
         assert!(picture.starts_with(b"\x89PNG\r\n"), "{} bytes", picture.len());
         machine.kill().await?;

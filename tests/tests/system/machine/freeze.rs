@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::channel::{Watched, Watcher};
+use plasmavmc_kvm::channel::{ConsoleChunk, ConsoleWatcher};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::FreezeState;
-use plasmavmc_tests::lab::machine::{Place, disk, has_booted, micro, said_of_disk, tells_of_repair};
+use plasmavmc_tests::lab::machine::{TestHost, disk, disk_dmesg, mentions_fs_recovery, micro, wait_for_boot};
 use plasmavmc_types::{DiskFormat, VmSpec};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -23,7 +23,7 @@ const LINES: Duration = Duration::from_secs(90);
 /// How many lines the guest prints while its file system is frozen.
 const TICKS: u32 = 15;
 
-fn ext4(place: &Place) -> Result<PathBuf> {
+fn ext4(place: &TestHost) -> Result<PathBuf> {
     let path = place.directory().join("data.raw");
     std::fs::File::create(&path)?.set_len(DISK_MB * 1024 * 1024)?;
     let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&path).output();
@@ -48,7 +48,7 @@ fn needs_recovery(data: &Path) -> Result<bool> {
 
 /// Reads the console line by line.
 struct Lines {
-    watcher: Watcher,
+    watcher: ConsoleWatcher,
     rest: Vec<u8>,
 }
 
@@ -68,8 +68,8 @@ impl Lines {
             }
             let watched = tokio::time::timeout(LINES, self.watcher.next()).await;
             match watched.context("the console is silent")?.context("the console ended")? {
-                Watched::Bytes(bytes) => self.rest.extend(bytes),
-                Watched::Missed { bytes } => anyhow::bail!("{bytes} bytes of the console were missed"),
+                ConsoleChunk::Bytes(bytes) => self.rest.extend(bytes),
+                ConsoleChunk::Missed { bytes } => anyhow::bail!("{bytes} bytes of the console were missed"),
             }
         }
     }
@@ -92,7 +92,7 @@ fn a_freeze_stops_the_writes_and_leaves_the_disk_in_order_and_a_thaw_lets_them_g
         let data = ext4(&place)?;
         let machine = place.launch(with_data("frozen", &data)?).await?;
         machine.cont().await?;
-        has_booted(&machine).await?;
+        wait_for_boot(&machine).await?;
         let agent = machine.agent();
         let mut lines = Lines::of(&machine);
         words(&machine, &["count"]).await?;
@@ -129,7 +129,7 @@ mod slow {
             let started = async |name: &str| -> Result<Machine> {
                 let machine = place.launch(with_data(name, &data)?).await?;
                 machine.cont().await?;
-                has_booted(&machine).await?;
+                wait_for_boot(&machine).await?;
                 Ok(machine)
             };
             let writing = async |machine: &Machine| -> Result<()> {
@@ -139,8 +139,8 @@ mod slow {
             };
 
             let first = started("first").await?;
-            let said = said_of_disk(&first).await?;
-            assert!(!tells_of_repair(&said), "{said}");
+            let said = disk_dmesg(&first).await?;
+            assert!(!mentions_fs_recovery(&said), "{said}");
             writing(&first).await?;
             // This kills the process but not the host's page cache: everything that QEMU wrote is in the file.
             kill_process(Pid::from_raw(first.state().borrow().pid).unwrap(), Signal::KILL)?;
@@ -148,13 +148,13 @@ mod slow {
             assert!(needs_recovery(&data)?, "nothing has unmounted");
 
             let second = started("second").await?;
-            let said = said_of_disk(&second).await?;
-            assert!(tells_of_repair(&said), "{said}");
+            let said = disk_dmesg(&second).await?;
+            assert!(mentions_fs_recovery(&said), "{said}");
             let kept = exec("/bin/cat", &["/data/count"]);
             let kept = second.agent().exec(&kept, SOON).await?.stdout.bytes;
             assert!(kept.starts_with(b"count "), "{:?}", String::from_utf8_lossy(&kept));
             second.stop(STOP).await?;
-            assert_eq!(cause(&second), Some(plasmavmc_types::Exit::Stopped));
+            assert_eq!(cause(&second), Some(plasmavmc_types::QemuExit::Stopped));
             assert!(!needs_recovery(&data)?, "a graceful stop has to unmount");
             Ok(())
         });

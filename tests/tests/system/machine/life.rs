@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use plasmavmc_kvm::machine::{MachineError, NotNow, Phase};
-use plasmavmc_kvm::qga::ExecEnd;
-use plasmavmc_tests::lab::machine::{boot_id, has_booted, micro};
-use plasmavmc_types::{AgentPolicy, Exit, PauseCause};
+use plasmavmc_kvm::machine::{MachineError, PhaseError, QemuPhase};
+use plasmavmc_kvm::qga::ExecExit;
+use plasmavmc_tests::lab::machine::{boot_id, micro, wait_for_boot};
+use plasmavmc_types::{AgentPolicy, PauseCause, QemuExit};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{SOON, STOP, at_a_place, cause, exec, until, words};
@@ -14,21 +14,21 @@ use super::{SOON, STOP, at_a_place, cause, exec, until, words};
 fn a_guest_boots_works_reboots_and_stops() {
     at_a_place(async |place| {
         let machine = place.launch(micro("life", "", |_| {})?).await?;
-        assert_eq!(machine.state().borrow().phase, Phase::Prepared);
+        assert_eq!(machine.state().borrow().phase, QemuPhase::Prepared);
         let refused = machine.stop(SOON).await.unwrap_err();
         assert!(
             matches!(
                 refused,
-                MachineError::NotNow {
-                    reason: NotNow::NotStarted,
+                MachineError::InvalidState {
+                    reason: PhaseError::NotStarted,
                     ..
                 }
             ),
             "{refused}"
         );
         machine.cont().await?;
-        has_booted(&machine).await?;
-        assert_eq!(machine.state().borrow().phase, Phase::Running);
+        wait_for_boot(&machine).await?;
+        assert_eq!(machine.state().borrow().phase, QemuPhase::Running);
 
         let agent = machine.agent();
         let outcome = agent
@@ -36,43 +36,43 @@ fn a_guest_boots_works_reboots_and_stops() {
             .await?;
         assert_eq!(
             (outcome.end, outcome.stdout.bytes),
-            (ExecEnd::Exited(3), b"out\n".to_vec())
+            (ExecExit::Exited(3), b"out\n".to_vec())
         );
         let bytes: Vec<u8> = (0..100_000_u32).map(|number| number as u8).collect();
         agent.write_file("/run/blob", &bytes, SOON).await?;
         assert_eq!(agent.read_file("/run/blob", 1 << 20, SOON).await?.bytes, bytes);
 
         machine.pause().await?;
-        assert_eq!(machine.state().borrow().phase, Phase::Paused(PauseCause::Asked));
+        assert_eq!(machine.state().borrow().phase, QemuPhase::Paused(PauseCause::Requested));
         let refused = machine.stop(SOON).await.unwrap_err();
         assert!(
             matches!(
                 refused,
-                MachineError::NotNow {
-                    reason: NotNow::Paused,
+                MachineError::InvalidState {
+                    reason: PhaseError::Paused,
                     ..
                 }
             ),
             "{refused}"
         );
         machine.resume().await?;
-        assert_eq!(machine.state().borrow().phase, Phase::Running);
+        assert_eq!(machine.state().borrow().phase, QemuPhase::Running);
 
         let first = boot_id(&machine).await?;
         let pid = machine.state().borrow().pid;
         machine.reboot(STOP).await?;
-        has_booted(&machine).await?;
+        wait_for_boot(&machine).await?;
         assert_ne!(boot_id(&machine).await?, first, "it has not booted anew");
         assert_eq!(machine.state().borrow().pid, pid, "a reboot keeps the process");
 
         machine.stop(STOP).await?;
-        assert_eq!(cause(&machine), Some(Exit::Stopped));
+        assert_eq!(cause(&machine), Some(QemuExit::Stopped));
         let gone = machine.kill().await.unwrap_err();
         assert!(
             matches!(
                 gone,
-                MachineError::NotNow {
-                    reason: NotNow::Gone,
+                MachineError::InvalidState {
+                    reason: PhaseError::Gone,
                     ..
                 }
             ),
@@ -90,7 +90,7 @@ fn a_guest_without_an_agent_powers_off_though_it_was_booting_when_it_was_asked()
             .await?;
         machine.cont().await?;
         machine.stop(STOP).await?;
-        assert_eq!(cause(&machine), Some(Exit::Stopped));
+        assert_eq!(cause(&machine), Some(QemuExit::Stopped));
         Ok(())
     });
 }
@@ -102,9 +102,9 @@ fn without_an_agent_by_policy_the_acpi_button_is_pressed() {
             .launch(micro("acpi", "", |fields| fields.agent = AgentPolicy::None)?)
             .await?;
         machine.cont().await?;
-        has_booted(&machine).await?;
+        wait_for_boot(&machine).await?;
         machine.stop(STOP).await?;
-        assert_eq!(cause(&machine), Some(Exit::Stopped));
+        assert_eq!(cause(&machine), Some(QemuExit::Stopped));
         Ok(())
     });
 }
@@ -118,17 +118,17 @@ mod slow {
             let off = place.launch(micro("off", "", |_| {})?).await?;
             let shot = place.launch(micro("shot", "", |_| {})?).await?;
             off.cont().await?;
-            has_booted(&off).await?;
+            wait_for_boot(&off).await?;
             // The guest may power off before it answers.
             let _ = words(&off, &["poweroff"]).await;
             until(&off, "gone", SOON, |state| state.phase.is_gone()).await;
-            assert_eq!(cause(&off), Some(Exit::GuestPoweredOff));
+            assert_eq!(cause(&off), Some(QemuExit::GuestPoweredOff));
 
             shot.cont().await?;
             let pid = Pid::from_raw(shot.state().borrow().pid).unwrap();
             kill_process(pid, Signal::KILL)?;
             until(&shot, "gone", SOON, |state| state.phase.is_gone()).await;
-            assert_eq!(cause(&shot), Some(Exit::Signal(9)));
+            assert_eq!(cause(&shot), Some(QemuExit::Signal(9)));
             Ok(())
         });
     }
@@ -138,21 +138,21 @@ mod slow {
         at_a_place(async |place| {
             let machine = place.launch(micro("held", "", |_| {})?).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             let first = boot_id(&machine).await?;
             machine.pause().await?;
             machine.reset().await?;
             let state = until(&machine, "reset", SOON, |state| state.resets > 0).await;
-            assert_eq!(state.phase, Phase::Paused(PauseCause::Asked));
+            assert_eq!(state.phase, QemuPhase::Paused(PauseCause::Requested));
             machine.resume().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             assert_ne!(boot_id(&machine).await?, first, "it has not booted anew");
 
             // A VM that is not paused continues at once after a reset.
             let resets = machine.state().borrow().resets;
             machine.reset().await?;
             until(&machine, "reset", SOON, |state| state.resets > resets).await;
-            assert_eq!(machine.state().borrow().phase, Phase::Running);
+            assert_eq!(machine.state().borrow().phase, QemuPhase::Running);
             machine.kill().await?;
             Ok(())
         });
@@ -163,45 +163,45 @@ mod slow {
         at_a_place(async |place| {
             let machine = place.launch(micro("mute", "", |_| {})?).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             words(&machine, &["mute"]).await?;
             // The agent stops answering a moment after it has confirmed the command.
             let deadline = std::time::Instant::now() + SOON;
-            while machine.agent().health(Duration::from_secs(3)).await.is_ok() {
+            while machine.agent().ping(Duration::from_secs(3)).await.is_ok() {
                 assert!(std::time::Instant::now() < deadline, "the agent does not fall silent");
             }
             let begun = std::time::Instant::now();
             for attempt in [machine.stop(STOP).await, machine.reboot(STOP).await] {
                 let error = attempt.unwrap_err();
-                assert!(matches!(error, MachineError::AgentSilent { .. }), "{error}");
+                assert!(matches!(error, MachineError::AgentUnresponsive { .. }), "{error}");
             }
             assert!(
                 begun.elapsed() < Duration::from_secs(10),
                 "it took {:?}",
                 begun.elapsed()
             );
-            assert_eq!(machine.state().borrow().phase, Phase::Running);
+            assert_eq!(machine.state().borrow().phase, QemuPhase::Running);
             machine.kill().await?;
-            assert_eq!(cause(&machine), Some(Exit::Killed));
+            assert_eq!(cause(&machine), Some(QemuExit::Killed));
             Ok(())
         });
     }
 
     #[test]
     fn a_guest_whose_agent_hangs_in_the_shutdown_is_given_up_in_time() {
-        const WITHIN: Duration = Duration::from_secs(6);
+        const TIMEOUT: Duration = Duration::from_secs(6);
         at_a_place(async |place| {
             let machine = place.launch(micro("hung", "", |_| {})?).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             let hangs = b"#!/bin/sh\nexec sleep 100000\n";
             machine.agent().write_file("/bin/shutdown", hangs, SOON).await?;
             let begun = std::time::Instant::now();
-            let error = machine.stop(WITHIN).await.unwrap_err();
+            let error = machine.stop(TIMEOUT).await.unwrap_err();
             assert!(matches!(error, MachineError::DidNotPowerOff { .. }), "{error}");
             // The agent alone is waited for up to 3 s.
             let took = begun.elapsed();
-            assert!(took < WITHIN + Duration::from_secs(2), "it took {took:?}");
+            assert!(took < TIMEOUT + Duration::from_secs(2), "it took {took:?}");
             machine.kill().await?;
             Ok(())
         });

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::images::QemuImg;
-use plasmavmc_kvm::machine::{Machine, Plug};
-use plasmavmc_kvm::qga::ExecEnd;
-use plasmavmc_tests::lab::machine::{disk, has_booted, micro};
+use plasmavmc_kvm::machine::{HotplugCommand, Machine};
+use plasmavmc_kvm::qga::ExecExit;
+use plasmavmc_tests::lab::machine::{disk, micro, wait_for_boot};
 use plasmavmc_types::{Disk, DiskFormat};
 
 use super::{SOON, at_a_place, exec};
@@ -25,7 +25,7 @@ async fn reading(machine: &Machine, what: &str) -> Result<Duration> {
     let read = format!("echo 3 >/proc/sys/vm/drop_caches; {what}");
     let begun = Instant::now();
     let outcome = machine.agent().exec(&exec("/bin/sh", &["-c", &read]), SOON).await?;
-    ensure!(outcome.end == ExecEnd::Exited(0), "{outcome:?}");
+    ensure!(outcome.end == ExecExit::Exited(0), "{outcome:?}");
     Ok(begun.elapsed())
 }
 
@@ -48,16 +48,18 @@ mod slow {
             let spec = micro("limits", "", |fields| fields.disks.push(slow.clone()))?;
             let machine = place.launch(spec).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
 
             let limited_bytes = reading(&machine, ALL).await?;
-            machine.plug(Plug::LimitDisk { disk: free.clone() }).await?;
+            machine
+                .change_devices(HotplugCommand::LimitDisk { disk: free.clone() })
+                .await?;
             let times = [reading(&machine, ALL).await?, reading(&machine, HERE_AND_THERE).await?];
             let few = Disk {
                 iops: NonZeroU32::new(4),
                 ..free
             };
-            machine.plug(Plug::LimitDisk { disk: few }).await?;
+            machine.change_devices(HotplugCommand::LimitDisk { disk: few }).await?;
             let limited_reads = reading(&machine, HERE_AND_THERE).await?;
             for (limited, free) in [limited_bytes, limited_reads].into_iter().zip(times) {
                 ensure!(limited > free * 2, "{limited:?} with a limit, {free:?} without");
@@ -66,12 +68,12 @@ mod slow {
             let name = slow.name;
             let size_mb = 2 * SIZE_MB;
             machine
-                .plug(Plug::ResizeDisk {
+                .change_devices(HotplugCommand::ResizeDisk {
                     name: name.clone(),
                     size_mb,
                 })
                 .await?;
-            machine.plug(Plug::RemoveDisk { name }).await?;
+            machine.change_devices(HotplugCommand::RemoveDisk { name }).await?;
             machine.kill().await?;
             Ok(())
         });

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use plasmavmc_kvm::runtime::{LONGEST_LOG_BYTES, file};
-use plasmavmc_tests::lab::machine::{has_booted, micro};
+use plasmavmc_kvm::runtime::{MAX_LOG_BYTES, file};
+use plasmavmc_tests::lab::machine::{micro, wait_for_boot};
 
 use super::{at_a_place, words};
 
@@ -20,7 +20,7 @@ mod slow {
         at_a_place(async |place| {
             let machine = place.launch(micro("loud", "", |_| {})?).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             let log = place
                 .host()
                 .vms
@@ -28,11 +28,11 @@ mod slow {
                 .join(file::CONSOLE_LOG);
             // Simulates output of the guest.
             let mut writer = File::options().append(true).open(&log)?;
-            writer.write_all(&vec![b'.'; LONGEST_LOG_BYTES as usize])?;
+            writer.write_all(&vec![b'.'; MAX_LOG_BYTES as usize])?;
             words(&machine, &["count"]).await?;
             let is_in_order = || -> anyhow::Result<bool> {
                 let log = std::fs::read(&log)?;
-                let is_short = (log.len() as u64) < LONGEST_LOG_BYTES / 2;
+                let is_short = (log.len() as u64) < MAX_LOG_BYTES / 2;
                 assert!(!log.contains(&0), "a hole in the log");
                 Ok(is_short && log.starts_with(b".") && String::from_utf8_lossy(&log).contains("\ncount 150"))
             };

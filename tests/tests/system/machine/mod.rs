@@ -15,17 +15,17 @@ mod user;
 use std::future::Future;
 use std::time::Duration;
 
-use plasmavmc_kvm::machine::{Machine, MachineState, Phase};
-use plasmavmc_kvm::qga::{Exec, ExecEnd};
-use plasmavmc_tests::lab::machine::Place;
-use plasmavmc_types::Exit;
+use plasmavmc_kvm::machine::{Machine, MachineState, QemuPhase};
+use plasmavmc_kvm::qga::{ExecExit, GuestExec};
+use plasmavmc_tests::lab::machine::TestHost;
+use plasmavmc_types::QemuExit;
 
 pub const SOON: Duration = Duration::from_secs(20);
 pub const STOP: Duration = Duration::from_secs(120);
 
 /// Runs a test in its own place, and checks that nothing it started is left.
-pub fn at_a_place<F: Future<Output = anyhow::Result<()>>>(test: impl FnOnce(std::sync::Arc<Place>) -> F) {
-    in_runtime(async { at_this_place(Place::new().await.unwrap(), test).await });
+pub fn at_a_place<F: Future<Output = anyhow::Result<()>>>(test: impl FnOnce(std::sync::Arc<TestHost>) -> F) {
+    in_runtime(async { at_this_place(TestHost::new().await.unwrap(), test).await });
 }
 
 pub fn in_runtime(test: impl Future<Output = ()>) {
@@ -39,8 +39,8 @@ pub fn in_runtime(test: impl Future<Output = ()>) {
 
 /// The same, in a place that the caller created.
 pub async fn at_this_place<F: Future<Output = anyhow::Result<()>>>(
-    place: Place,
-    test: impl FnOnce(std::sync::Arc<Place>) -> F,
+    place: TestHost,
+    test: impl FnOnce(std::sync::Arc<TestHost>) -> F,
 ) {
     let place = std::sync::Arc::new(place);
     test(std::sync::Arc::clone(&place)).await.unwrap();
@@ -62,19 +62,19 @@ pub async fn until(
     }
 }
 
-pub fn exec(path: &str, args: &[&str]) -> Exec {
-    Exec::new(path).args(args.iter().copied())
+pub fn exec(path: &str, args: &[&str]) -> GuestExec {
+    GuestExec::new(path).args(args.iter().copied())
 }
 
 pub async fn words(machine: &Machine, args: &[&str]) -> anyhow::Result<String> {
     let outcome = machine.agent().exec(&exec("/bin/micro", args), SOON).await?;
-    anyhow::ensure!(outcome.end == ExecEnd::Exited(0), "micro {args:?}: {outcome:?}");
+    anyhow::ensure!(outcome.end == ExecExit::Exited(0), "micro {args:?}: {outcome:?}");
     Ok(String::from_utf8(outcome.stdout.bytes)?)
 }
 
-pub fn cause(machine: &Machine) -> Option<Exit> {
+pub fn cause(machine: &Machine) -> Option<QemuExit> {
     match machine.state().borrow().phase {
-        Phase::Gone(cause) => Some(cause),
+        QemuPhase::Gone(cause) => Some(cause),
         _ => None,
     }
 }

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::argv::{Medium, Placed, PlacedImage};
+use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, launch};
-use plasmavmc_kvm::replicas::{Copies, Replica, ReplicaKey, ReplicaName};
+use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{Opening, StorageDaemon, digests, opened};
-use plasmavmc_tests::lab::machine::{Place, disk, has_booted, micro};
+use plasmavmc_storage::replicas::{ReplicaExportParams, StorageDaemon, digests, list_exports};
+use plasmavmc_tests::lab::machine::{TestHost, disk, micro, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
@@ -31,17 +31,17 @@ const WRITER: &str = "n=0; while :; do n=$((n + 1)); \
 struct Scene {
     machine: Machine,
     runtime: PathBuf,
-    copies: Copies,
+    copies: Replication,
     disks: Vec<Disk>,
     /// Where the other host has the files.
-    there: Placed,
+    there: VmResources,
     daemon: StorageDaemon,
     keys: PathBuf,
     exports: u64,
 }
 
 impl Scene {
-    async fn begin(place: &Place) -> Result<Self> {
+    async fn begin(place: &TestHost) -> Result<Self> {
         let images = QemuImg::find(None).await?;
         let path = |name: &str| place.directory().join(name);
         std::fs::create_dir(path("there"))?;
@@ -54,25 +54,25 @@ impl Scene {
             format: DiskFormat::Qcow2,
         }];
         let disks = vec![disk("plain", &path("plain"), DiskFormat::Raw, SIZE_MB)?, clone];
-        let mut there = Placed::default();
+        let mut there = VmResources::default();
         for disk in &disks {
-            replicas::create(&images, disk, &Placed::default()).await?;
-            there.images.push(PlacedImage {
+            replicas::create(&images, disk, &VmResources::default()).await?;
+            there.images.push(ResolvedImage {
                 location: disk.location.clone(),
                 path: path("there").join(disk.name.as_str()),
-                medium: Medium::File,
+                medium: ImageMedium::File,
                 layers: Vec::new(),
             });
             replicas::create(&images, disk, &there).await?;
         }
         let spec = micro("copies", "", |fields| fields.disks = disks.clone())?;
-        let mut plan = place.plan(VmId::from_uuid(Uuid::new_v4()), spec.clone());
-        plan.placed.copies = true;
+        let mut plan = place.start_plan(VmId::from_uuid(Uuid::new_v4()), spec.clone());
+        plan.resources.copies = true;
         let runtime = place.host().vms.join(plan.id.to_string());
         let machine = launch(place.host(), plan).await?;
-        let copies = Copies::connect(&runtime, &spec, None).await?;
+        let copies = Replication::connect(&runtime, &spec, None).await?;
         machine.cont().await?;
-        has_booted(&machine).await?;
+        wait_for_boot(&machine).await?;
         for device in ["vda", "vdb"] {
             let begin = format!(
                 "sh -c '{}' - {device} </dev/null >/dev/null 2>&1 &",
@@ -93,14 +93,14 @@ impl Scene {
     }
 
     /// Opens the files of the other host anew.
-    async fn open(&mut self) -> Result<Replica> {
+    async fn open(&mut self) -> Result<ReplicaEndpoint> {
         self.exports += 1;
         let name = ReplicaName::new(COPY, self.exports, "boot-1");
         let key = ReplicaKey::generate();
         key.write(&self.keys, None)?;
         let mut disks = BTreeMap::new();
         for disk in &self.disks {
-            let opening = Opening {
+            let opening = ReplicaExportParams {
                 disk,
                 placed: &self.there,
                 name: &name,
@@ -109,11 +109,11 @@ impl Scene {
             };
             disks.insert(disk.name.clone(), self.daemon.open(opening).await?);
         }
-        Ok(Replica { name, disks, key })
+        Ok(ReplicaEndpoint { name, disks, key })
     }
 
     /// Joins a replica that is attached, and checks that it has everything. Returns how long the guest stood still.
-    async fn join(&self, replica: &Replica) -> Result<Duration> {
+    async fn join(&self, replica: &ReplicaEndpoint) -> Result<Duration> {
         self.copies.catch_up(&replica.name, None).await?;
         let (members, begun) = ([replica.name.clone()], Instant::now());
         self.copies.join(&replica.name, &[]).await?;
@@ -121,7 +121,7 @@ impl Scene {
         ensure!(self.copies.is_halted());
         self.copies.flush(&members).await?;
         self.compare()?;
-        self.copies.go_on(&members).await?;
+        self.copies.resume(&members).await?;
         self.copies.flush(&members).await?;
         Ok(pause)
     }
@@ -130,7 +130,7 @@ impl Scene {
     fn compare(&self) -> Result<()> {
         for disk in &self.disks {
             let format = format_of(disk);
-            let own = Placed::default();
+            let own = VmResources::default();
             let (here, _) = own.resolve("", &disk.location)?;
             let (there, _) = self.there.resolve("", &disk.location)?;
             let compare = std::process::Command::new("qemu-img")
@@ -142,12 +142,12 @@ impl Scene {
         Ok(())
     }
 
-    async fn leave(&self, replica: &Replica) -> Result<Duration> {
+    async fn leave(&self, replica: &ReplicaEndpoint) -> Result<Duration> {
         let begun = Instant::now();
         self.copies.leave(&[]).await?;
-        self.copies.go_on(&[]).await?;
+        self.copies.resume(&[]).await?;
         let pause = begun.elapsed();
-        self.copies.forget(std::slice::from_ref(&replica.name)).await?;
+        self.copies.detach(std::slice::from_ref(&replica.name)).await?;
         Ok(pause)
     }
 
@@ -180,7 +180,7 @@ impl Scene {
     }
 
     /// Damages a replica behind everybody's back, and joins it again after a comparison.
-    async fn repair(&mut self, replica: &Replica) -> Result<Replica> {
+    async fn repair(&mut self, replica: &ReplicaEndpoint) -> Result<ReplicaEndpoint> {
         self.leave(replica).await?;
         self.copies.track(COPY).await?;
         for disk in &self.disks {
@@ -193,9 +193,9 @@ impl Scene {
                 .status()?;
             ensure!(written.success());
         }
-        self.copies.offer_content().await?;
+        self.copies.start_export().await?;
         for disk in &self.disks {
-            let here = digests(&self.copies.content(), disk.name.as_str()).await?;
+            let here = digests(&self.copies.export_socket(), disk.name.as_str()).await?;
             let there = self.daemon.digests(disk, &self.there).await?;
             let differences = here.differences(&there);
             for damaged in [3 << 20, 40 << 20, 41 << 20] {
@@ -206,7 +206,7 @@ impl Scene {
             }
             let bytes: u64 = differences.iter().map(|part| part.end - part.start).sum();
             ensure!(bytes < 8 << 20, "{differences:?}");
-            self.copies.mark(COPY, &disk.name, &differences).await?;
+            self.copies.mark_dirty(COPY, &disk.name, &differences).await?;
         }
         let replica = self.open().await?;
         self.copies.attach(&replica).await?;
@@ -215,14 +215,17 @@ impl Scene {
     }
 
     /// Goes on as a server that was just started.
-    async fn restart(self, replica: &Replica) -> Result<Self> {
+    async fn restart(self, replica: &ReplicaEndpoint) -> Result<Self> {
         let spec = self.machine.state().borrow().spec.clone();
         self.copies.close().await;
-        let copies = Copies::connect(&self.runtime, &spec, None).await?;
+        let copies = Replication::connect(&self.runtime, &spec, None).await?;
         let old = ReplicaName::new(COPY, self.exports - 1, "boot-1");
         let found = copies.attached(&[old, replica.name.clone()]).await?;
-        ensure!(found.is_whole && found.replicas == [replica.name.clone()], "{found:?}");
-        ensure!(!copies.attached(&[]).await?.is_whole);
+        ensure!(
+            found.is_complete && found.replicas == [replica.name.clone()],
+            "{found:?}"
+        );
+        ensure!(!copies.attached(&[]).await?.is_complete);
         Ok(Self { copies, ..self })
     }
 
@@ -235,7 +238,7 @@ impl Scene {
 
     fn daemons(&self) -> Result<Vec<Pid>> {
         let ours = |path: &Path| self.there.images.iter().any(|image| image.path == path);
-        let opened = opened()?.into_iter().filter(|opened| ours(&opened.path));
+        let opened = list_exports()?.into_iter().filter(|opened| ours(&opened.path));
         Ok(opened.filter_map(|opened| Pid::from_raw(opened.pid)).collect())
     }
 
@@ -282,13 +285,13 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         let alone = scene.writes().await?;
         scene.copies.track(COPY).await?;
         let mut replica = scene.open().await?;
-        let stranger = Replica {
+        let stranger = ReplicaEndpoint {
             key: ReplicaKey::generate(),
             ..replica.clone()
         };
         ensure!(scene.copies.attach(&stranger).await.is_err(), "any key is accepted");
         scene.copies.attach(&replica).await?;
-        scene.copies.first_copy(&replica.name, None).await?;
+        scene.copies.full_sync(&replica.name, None).await?;
         let first = scene.join(&replica).await?;
         println!(
             "alone: {alone:.0} records/s; first join: {first:?}; replicated: {:.0} records/s",
@@ -296,7 +299,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         );
         for fate in [Some(Signal::KILL), Some(Signal::STOP), None] {
             if let Some(signal) = fate {
-                let lost = scene.copies.until_lost(&replica.name, Duration::from_secs(1));
+                let lost = scene.copies.wait_until_lost(&replica.name, Duration::from_secs(1));
                 scene.signal_daemons(signal)?;
                 // A flush makes QEMU itself wait for a silent replica.
                 let flushed = scene.copies.flush(std::slice::from_ref(&replica.name));

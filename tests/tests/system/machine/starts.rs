@@ -1,7 +1,7 @@
 //! Starts that fail, and starts that must not happen.
 
 use plasmavmc_kvm::machine::{MachineError, launch};
-use plasmavmc_tests::lab::machine::{disk, micro, paused};
+use plasmavmc_tests::lab::machine::{disk, micro, paused_spec};
 use plasmavmc_types::{DiskFormat, VmId};
 use uuid::Uuid;
 
@@ -26,12 +26,14 @@ fn a_failed_start_says_why_and_leaves_nothing() {
 fn one_vm_is_never_started_twice() {
     at_a_place(async |place| {
         let id = VmId::from_uuid(Uuid::new_v4());
-        let first = launch(place.host(), place.plan(id, paused("one")?)).await?;
-        let second = launch(place.host(), place.plan(id, paused("one")?)).await.unwrap_err();
+        let first = launch(place.host(), place.start_plan(id, paused_spec("one")?)).await?;
+        let second = launch(place.host(), place.start_plan(id, paused_spec("one")?))
+            .await
+            .unwrap_err();
         assert!(matches!(second, MachineError::Runtime(_)), "{second}");
         assert_eq!(place.qemus().len(), 1);
         first.kill().await?;
-        launch(place.host(), place.plan(id, paused("one")?))
+        launch(place.host(), place.start_plan(id, paused_spec("one")?))
             .await?
             .kill()
             .await?;

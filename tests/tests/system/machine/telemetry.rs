@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::qga::ExecEnd;
+use plasmavmc_kvm::qga::ExecExit;
 use plasmavmc_tests::bench::guests::{AGENT_DISK_MB, disk_with_agent, reported};
-use plasmavmc_tests::lab::machine::{disk, has_booted, micro};
+use plasmavmc_tests::lab::machine::{disk, micro, wait_for_boot};
 use plasmavmc_types::DiskFormat;
 
 use super::{SOON, at_a_place, exec};
@@ -16,7 +16,7 @@ const KILL: &str = "kill -9 $(cat /run/reporter)";
 
 async fn run(machine: &Machine, script: &str) -> Result<()> {
     let outcome = machine.agent().exec(&exec("/bin/sh", &["-c", script]), SOON).await?;
-    ensure!(outcome.end == ExecEnd::Exited(0), "{outcome:?}");
+    ensure!(outcome.end == ExecExit::Exited(0), "{outcome:?}");
     Ok(())
 }
 
@@ -29,7 +29,7 @@ fn a_guest_reports_also_after_its_agent_was_killed() {
             .launch(micro("reporting", "", |fields| fields.disks.push(data))?)
             .await?;
         machine.cont().await?;
-        has_booted(&machine).await?;
+        wait_for_boot(&machine).await?;
         let telemetry = &machine.channels().telemetry;
         ensure!(telemetry.latest().is_none(), "{:?}", telemetry.latest());
         for _ in 0..2 {

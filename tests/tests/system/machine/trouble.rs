@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use plasmavmc_kvm::images::QemuImg;
-use plasmavmc_kvm::machine::{MachineError, NotNow, Phase};
-use plasmavmc_tests::lab::machine::{disk, has_booted, micro};
+use plasmavmc_kvm::machine::{MachineError, PhaseError, QemuPhase};
+use plasmavmc_tests::lab::machine::{disk, micro, wait_for_boot};
 use plasmavmc_types::{DiskFormat, GuestWatchdog, PauseCause};
 
 use super::{SOON, at_a_place, until, words};
@@ -45,31 +45,34 @@ mod slow {
             );
             panics.cont().await?;
             hangs.cont().await?;
-            has_booted(&panics).await?;
+            wait_for_boot(&panics).await?;
             let _ = words(&panics, &["crash"]).await;
             until(&panics, "panicked", SOON, |state| {
-                state.phase == Phase::Paused(PauseCause::GuestPanicked)
+                state.phase == QemuPhase::Paused(PauseCause::GuestPanicked)
             })
             .await;
             let refused = panics.resume().await.unwrap_err();
             assert!(
                 matches!(
                     refused,
-                    MachineError::NotNow {
-                        reason: NotNow::Panicked,
+                    MachineError::InvalidState {
+                        reason: PhaseError::Panicked,
                         ..
                     }
                 ),
                 "{refused}"
             );
             panics.reset().await?;
-            until(&panics, "running again", SOON, |state| state.phase == Phase::Running).await;
+            until(&panics, "running again", SOON, |state| {
+                state.phase == QemuPhase::Running
+            })
+            .await;
             panics.kill().await?;
 
-            has_booted(&hangs).await?;
+            wait_for_boot(&hangs).await?;
             let _ = words(&hangs, &["watch"]).await;
             until(&hangs, "caught by its watchdog", Duration::from_secs(60), |state| {
-                state.phase == Phase::Paused(PauseCause::Watchdog)
+                state.phase == QemuPhase::Paused(PauseCause::Watchdog)
             })
             .await;
             hangs.kill().await?;
@@ -94,13 +97,13 @@ mod slow {
             })?;
             let machine = place.launch(spec).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             words(&machine, &["fill-disk"]).await?;
             let state = until(&machine, "out of room", SOON, |state| {
-                state.phase == Phase::Paused(PauseCause::IoError) && state.disk_trouble.is_some()
+                state.phase == QemuPhase::Paused(PauseCause::IoError) && state.disk_error.is_some()
             })
             .await;
-            let trouble = state.disk_trouble.unwrap();
+            let trouble = state.disk_error.unwrap();
             assert!(trouble.is_full, "{trouble:?}");
             let grown = std::process::Command::new("mount")
                 .args(["-o", "remount,size=128m"])
@@ -108,7 +111,7 @@ mod slow {
                 .status()?;
             anyhow::ensure!(grown.success());
             machine.resume().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             machine.kill().await?;
             Ok(())
         });

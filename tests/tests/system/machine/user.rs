@@ -4,11 +4,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_guard::wire::Owner;
-use plasmavmc_kvm::adopt::inherit;
-use plasmavmc_kvm::machine::{Machine, Phase};
-use plasmavmc_tests::lab::machine::{Place, boot_id, disk, has_agent, has_booted, micro};
-use plasmavmc_types::{DiskFormat, Exit, VmSpec};
+use plasmavmc_guard::wire::ProcessOwner;
+use plasmavmc_kvm::adopt::adopt_all;
+use plasmavmc_kvm::machine::{Machine, QemuPhase};
+use plasmavmc_tests::lab::machine::{TestHost, boot_id, disk, micro, wait_for_agent, wait_for_boot};
+use plasmavmc_types::{DiskFormat, QemuExit, VmSpec};
 
 use super::{SOON, STOP, at_this_place, cause, exec, in_runtime};
 
@@ -17,7 +17,7 @@ const USER: u32 = 65534;
 const DISK_MB: u64 = 8;
 
 /// The micro guest from world-readable files, with a disk that belongs to the user.
-fn spec(place: &Place) -> Result<VmSpec> {
+fn spec(place: &TestHost) -> Result<VmSpec> {
     let image = place.directory().join("data.raw");
     std::fs::File::create(&image)?.set_len(DISK_MB * 1024 * 1024)?;
     chown(&image, Some(USER), Some(USER))?;
@@ -49,16 +49,16 @@ fn ids(machine: &Machine, what: &str) -> Result<Vec<u32>> {
 #[test]
 fn a_qemu_of_another_user_works_is_adopted_and_stops() {
     in_runtime(async {
-        let owner = Owner {
+        let owner = ProcessOwner {
             uid: USER,
             gid: USER,
             groups: Vec::new(),
         };
-        let place = Place::of_user(owner).await.unwrap();
+        let place = TestHost::with_user(owner).await.unwrap();
         at_this_place(place, async |place| {
             let machine = place.launch(spec(&place)?).await?;
             machine.cont().await?;
-            has_booted(&machine).await?;
+            wait_for_boot(&machine).await?;
             for what in ["Uid:", "Gid:"] {
                 assert_eq!(ids(&machine, what)?, [USER; 4], "{what}");
             }
@@ -82,14 +82,14 @@ fn a_qemu_of_another_user_works_is_adopted_and_stops() {
 
             let boot = boot_id(&machine).await?;
             machine.close().await;
-            let mut inheritance = inherit(place.host()).await?;
-            ensure!(inheritance.left_alone.is_empty(), "{inheritance:?}");
+            let mut inheritance = adopt_all(place.host()).await?;
+            ensure!(inheritance.skipped.is_empty(), "{inheritance:?}");
             let machine = inheritance.machines.pop().context("nothing was adopted")?;
-            assert_eq!(machine.state().borrow().phase, Phase::Running);
-            has_agent(&machine).await?;
+            assert_eq!(machine.state().borrow().phase, QemuPhase::Running);
+            wait_for_agent(&machine).await?;
             assert_eq!(boot_id(&machine).await?, boot);
             machine.stop(STOP).await?;
-            assert_eq!(cause(&machine), Some(Exit::Stopped));
+            assert_eq!(cause(&machine), Some(QemuExit::Stopped));
             Ok(())
         })
         .await;

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_tests::failover::Sampler;
-use plasmavmc_tests::lab::cluster::{PUBLISHER, Programs, Publisher, measured, offer};
+use plasmavmc_tests::lab::cluster::{PUBLISHER_ADDRESS, Programs, Publisher, catalogue_entry, report_elapsed};
 use plasmavmc_tests::lab::machine::debian_disk;
-use plasmavmc_tests::lab::prose::{Block, Home, NAMES, Place, blocks};
+use plasmavmc_tests::lab::prose::{BlockTarget, CommandBlock, DocsLab, HOST_NAMES, parse_blocks};
 
 const PACKAGE_ENV: &str = "PLASMAVMC_PACKAGE";
 const GRPCURL_ENV: &str = "PLASMAVMC_GRPCURL";
 /// How long the demo's processes may take to end with it.
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
+const ENDS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The file of the image that the README uses.
 const IMAGE: &str = "debian-12-genericcloud-amd64.qcow2";
@@ -53,9 +53,9 @@ fn checkout() -> PathBuf {
 }
 
 /// The commands in a file of this checkout.
-fn commands(file: &str) -> Result<Vec<Block>> {
+fn commands(file: &str) -> Result<Vec<CommandBlock>> {
     let text = std::fs::read_to_string(checkout().join(file)).with_context(|| format!("reading {file}"))?;
-    blocks(&text).with_context(|| file.to_owned())
+    parse_blocks(&text).with_context(|| file.to_owned())
 }
 
 /// The directory in which cargo built this test.
@@ -81,8 +81,8 @@ fn grpcurl() -> Result<PathBuf> {
 }
 
 /// A host with a checkout that was built before.
-fn developer() -> Result<Home> {
-    let home = Home::build(1)?;
+fn developer() -> Result<DocsLab> {
+    let home = DocsLab::build(1)?;
     let (checkout, built) = (checkout(), built()?);
     let target = built.parent().context("no target directory")?;
     let programs = Programs::find()?;
@@ -97,36 +97,37 @@ fn developer() -> Result<Home> {
         programs.cli.display(),
         built.join("xtask").display(),
     );
-    home.write(0, "/usr/local/bin/cargo", &cargo)?;
+    home.write_executable(0, "/usr/local/bin/cargo", &cargo)?;
     // The README has to find the one that the demo fetches. Any other is in the search path of its user.
     let grpcurl = grpcurl()?;
     if !grpcurl.starts_with(checkout.join("target/tools")) {
-        home.provide(0, &grpcurl, "grpcurl")?;
+        home.install_program(0, &grpcurl, "grpcurl")?;
     }
     // The README names target/debug, but the programs under test may be in another target directory, or optimised.
     let (checkout, built) = (checkout.display(), built.display());
     let show_programs = format!("mkdir -p target/debug; mount --bind '{built}' target/debug");
-    home.quietly(0, &format!("cd '{checkout}'; {show_programs}; pwd >/root/.directory"))?;
+    home.run_script(0, &format!("cd '{checkout}'; {show_programs}; pwd >/root/.directory"))?;
     Ok(home)
 }
 
 /// Types the README, except for what needs the package, and then `more` while its demo runs.
-fn with_the_demo(more: impl FnOnce(&Home) -> Result<()>) -> Result<()> {
+fn with_the_demo(more: impl FnOnce(&DocsLab) -> Result<()>) -> Result<()> {
     let home = developer()?;
     let mut terminal = None;
     for block in commands("README.md")?.into_iter().filter(|block| !needs_package(block)) {
-        match block.place {
-            Place::OwnTerminal => terminal = Some(home.open_terminal(&block, "In another terminal")?.0),
-            _ => drop(home.type_in(&block).context("README.md")?),
+        match block.target {
+            BlockTarget::SeparateTerminal => terminal = Some(home.open_terminal(&block, "In another terminal")?.0),
+            _ => drop(home.run_block(&block).context("README.md")?),
         }
     }
     let terminal = terminal.context("README.md opens no terminal")?;
     more(&home)?;
     // Ctrl-C has to end a QEMU, too. VMs that were stopped by a failure are running again after a moment.
-    home.quietly(0, &until_done("pgrep qemu-system"))
+    home.run_script(0, &until_done("pgrep qemu-system"))
         .with_context(|| format!("nothing ran: {:?}", home.processes(0)))?;
     terminal.interrupt()?;
-    home.until_quiet(0, ENDS_WITHIN).with_context(|| terminal.printed())
+    home.until_no_processes(0, ENDS_TIMEOUT)
+        .with_context(|| terminal.output())
 }
 
 #[test]
@@ -135,66 +136,66 @@ fn the_demo_of_the_readme_does_what_it_prints() -> Result<()> {
 }
 
 /// Whether these are the first steps in the README, for which a host needs the package.
-fn needs_package(block: &Block) -> bool {
+fn needs_package(block: &CommandBlock) -> bool {
     block.script.starts_with("plasmavmc cluster init\n")
 }
 
 #[test]
 fn three_commands_lead_from_the_package_to_the_prompt_of_a_debian_guest() -> Result<()> {
-    let home = Home::build(1)?;
+    let home = DocsLab::build(1)?;
     let sampler = Sampler::start(home.lab().directory());
-    home.lab().run_made(|| a_newcomer_logs_in(&home))?;
+    home.lab().run_with(|| a_newcomer_logs_in(&home))?;
     let doubles = sampler.doubles();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}");
     ensure!(sampler.first_starts().len() == 1, "the sampler has not seen the VM");
     Ok(())
 }
 
-async fn a_newcomer_logs_in(home: &Home) -> Result<()> {
+async fn a_newcomer_logs_in(home: &DocsLab) -> Result<()> {
     let files = home.lab().directory().join("publisher");
     std::fs::create_dir(&files)?;
     symlink(debian_disk()?, files.join(IMAGE))?;
-    let _publisher = Publisher::start(&files, PUBLISHER).await?;
+    let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
     install_for_a_newcomer(home)?;
 
     let first_steps = commands("README.md")?.into_iter().find(needs_package);
     let first_steps = first_steps.context("README.md does not found a cluster")?;
-    home.write(0, "/root/commands", &first_steps.script)?;
+    home.write_executable(0, "/root/commands", &first_steps.script)?;
     let begun = Instant::now();
     let (terminal, _) = home.open_terminal(&here(AT_A_TERMINAL), PROMPT)?;
-    measured("from the package to the prompt of a guest", begun);
-    home.quietly(0, "echo exit >/root/keyboard")?;
+    report_elapsed("from the package to the prompt of a guest", begun);
+    home.run_script(0, "echo exit >/root/keyboard")?;
     terminal.until_done()?;
 
-    let said = home.type_in(&here("plasmavmc vm start web --wait=cloud-init"))?;
+    let said = home.run_block(&here("plasmavmc vm start web --wait=cloud-init"))?;
     ensure!(said.contains("cloud-init has set up web"), "{said}");
-    measured("cloud-init has finished", begun);
-    let said = home.type_in(&here("plasmavmc vm start web --wait=ip"))?;
+    report_elapsed("cloud-init has finished", begun);
+    let said = home.run_block(&here("plasmavmc vm start web --wait=ip"))?;
     ensure!(said.contains("web has the address 10.90.1.10\n"), "{said}");
     // The shell makes one line of what a command prints.
     let questions = ABOUT_THE_GUEST.map(|(command, _)| format!("echo $({command})\n"));
-    home.write(0, "/root/questions", &questions.concat())?;
+    home.write_executable(0, "/root/questions", &questions.concat())?;
     // ssh passes the language on, and a guest that lacks it complains.
-    let said = home.type_in(&here(
+    let said = home.run_block(&here(
         "LC_ALL=C plasmavmc vm ssh web -- -i .ssh/id_ed25519 \"$(<questions)\"",
     ))?;
     let expected = ABOUT_THE_GUEST.map(|(_, answer)| format!("{answer}\n")).concat();
     ensure!(said == expected, "the guest says\n{said}and not\n{expected}");
 
-    let found = home.type_in(&here(POOL))?;
+    let found = home.run_block(&here(POOL))?;
     ensure!(found.lines().count() == 2, "not an image and a disk: {found}");
-    home.type_in(&here("plasmavmc vm delete web --force --yes"))?;
-    home.type_in(&here("plasmavmc image delete debian-12"))?;
-    home.quietly(0, &until_done(&format!("[[ -z $({POOL}) ]]")))
+    home.run_block(&here("plasmavmc vm delete web --force --yes"))?;
+    home.run_block(&here("plasmavmc image delete debian-12"))?;
+    home.run_script(0, &until_done(&format!("[[ -z $({POOL}) ]]")))
         .context("the image or the disk is left")
 }
 
 /// Installs the package for somebody who has an SSH key. Only the list of images differs from what users have, because
 /// hosts of tests have no internet.
-fn install_for_a_newcomer(home: &Home) -> Result<()> {
+fn install_for_a_newcomer(home: &DocsLab) -> Result<()> {
     let package = package()?;
     let name = name_of(&package)?;
-    home.bring(&package, &name)?;
+    home.copy_to_hosts(&package, &name)?;
     // The root of the host is in memory, which has no room for images.
     let pools = home.lab().directory().join("pools");
     std::fs::create_dir(&pools)?;
@@ -202,36 +203,36 @@ fn install_for_a_newcomer(home: &Home) -> Result<()> {
         "mkdir -p /var/lib/plasmavmc/pools; mount --bind '{}' /var/lib/plasmavmc/pools",
         pools.display()
     );
-    home.quietly(0, &disk)?;
+    home.run_script(0, &disk)?;
     // Hides this machine's own keys, which the host would see.
     let hidden = "mkdir -p /root/.ssh; mount -t tmpfs -o mode=700 keys /root/.ssh";
-    home.quietly(0, hidden)?;
-    home.quietly(0, "ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519")?;
+    home.run_script(0, hidden)?;
+    home.run_script(0, "ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519")?;
     let install = format!("sudo apt-get install --yes --no-install-recommends ./{name}");
-    home.type_in(&here(&install))?;
-    home.write(0, "/etc/plasmavmc/images.toml", &offer("debian-12", IMAGE))?;
+    home.run_block(&here(&install))?;
+    home.write_executable(0, "/etc/plasmavmc/images.toml", &catalogue_entry("debian-12", IMAGE))?;
     let settings = "sed -i 's/^#images = /images = /' /etc/plasmavmc/server.toml; systemctl restart plasmavmc-server";
-    home.quietly(0, settings)?;
-    home.quietly(0, &until_done("true </dev/tcp/127.0.0.1/50051"))
+    home.run_script(0, settings)?;
+    home.run_script(0, &until_done("true </dev/tcp/127.0.0.1/50051"))
 }
 
 /// Commands that are not part of the documentation, for the first host.
-fn here(script: &str) -> Block {
-    Block {
-        place: Place::Here,
+fn here(script: &str) -> CommandBlock {
+    CommandBlock {
+        target: BlockTarget::CurrentHost,
         script: script.to_owned(),
         line: 0,
-        shows: Vec::new(),
+        expected_output: Vec::new(),
     }
 }
 
 /// Three hosts that have the files of the package and of the micro guest.
-fn three_hosts(package: &Path) -> Result<Home> {
-    let home = Home::build(3)?;
-    home.bring(package, &name_of(package)?)?;
+fn three_hosts(package: &Path) -> Result<DocsLab> {
+    let home = DocsLab::build(3)?;
+    home.copy_to_hosts(package, &name_of(package)?)?;
     let guests = built()?.parent().context("no target directory")?.join("guests/micro");
     for file in ["kernel", "initrd", "cmdline"] {
-        home.bring(&guests.join(file), &format!("guest-{file}"))?;
+        home.copy_to_hosts(&guests.join(file), &format!("guest-{file}"))?;
     }
     let clipboard = home.lab().directory().join("clipboard");
     for host in 0..3 {
@@ -240,13 +241,13 @@ fn three_hosts(package: &Path) -> Result<Home> {
             "ip route add default via 10.77.0.1; ln -s '{}' /root/clipboard",
             clipboard.display()
         );
-        home.quietly(host, &prepare)?;
+        home.run_script(host, &prepare)?;
     }
     Ok(home)
 }
 
 /// Types a runbook on such hosts. Returns them, and the name of the package.
-fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
+fn typed_on_three_hosts(runbook: &str) -> Result<(DocsLab, String)> {
     let package = package()?;
     let home = three_hosts(&package)?;
     for block in commands(runbook)? {
@@ -257,9 +258,9 @@ fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
         {
             Some(host) => home.power_cut(host)?,
             None if first_line == "# on every host: it restarts" => {
-                NAMES.iter().try_for_each(|host| home.power_cycle(host))?
+                HOST_NAMES.iter().try_for_each(|host| home.power_cycle(host))?
             }
-            None => drop(home.type_in(&block).context(runbook.to_owned())?),
+            None => drop(home.run_block(&block).context(runbook.to_owned())?),
         }
     }
     Ok((home, name_of(&package)?))
@@ -273,23 +274,23 @@ fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()>
 }
 
 /// Tests the second unit of the package. Only two hosts are left, so the cluster needs both for every decision.
-fn vms_leave_at_a_shutdown(home: &Home) -> Result<()> {
+fn vms_leave_at_a_shutdown(home: &DocsLab) -> Result<()> {
     // These VMs have no guests that could power off, so the shutdown would wait for them until its timeout.
-    home.quietly(
+    home.run_script(
         0,
         "for vm in third fourth; do plasmavmc vm delete $vm --force --yes; done",
     )?;
     let host = the_one_with_a_vm(home)?;
-    home.quietly(host, "systemctl poweroff")?;
+    home.run_script(host, "systemctl poweroff")?;
     ensure!(
         home.qemus(host).is_empty(),
         "it runs on a host that goes down: {:?}",
         home.processes(host)
     );
-    home.quietly(host, "systemctl start plasmavmc-server")?;
-    home.quietly(1 - host, &until_done("pgrep qemu-system"))
+    home.run_script(host, "systemctl start plasmavmc-server")?;
+    home.run_script(1 - host, &until_done("pgrep qemu-system"))
         .context("it does not start elsewhere")?;
-    home.quietly(
+    home.run_script(
         host,
         &format!(
             "{}; ! pgrep qemu-system",
@@ -298,12 +299,12 @@ fn vms_leave_at_a_shutdown(home: &Home) -> Result<()> {
     )
 }
 
-fn the_one_with_a_vm(home: &Home) -> Result<usize> {
+fn the_one_with_a_vm(home: &DocsLab) -> Result<usize> {
     (0..2).find(|host| !home.qemus(*host).is_empty()).context("no VM runs")
 }
 
 /// Tests the promises of packaging/README.md with a running VM.
-fn no_step_of_the_package_touches_a_vm(home: &Home, package: &str) -> Result<()> {
+fn no_step_of_the_package_touches_a_vm(home: &DocsLab, package: &str) -> Result<()> {
     let host = the_one_with_a_vm(home)?;
     let before = home.qemus(host);
     let install = format!("cd /root; dpkg --install ./{package}");
@@ -327,7 +328,7 @@ fn no_step_of_the_package_touches_a_vm(home: &Home, package: &str) -> Result<()>
         ),
     ];
     for (step, script) in steps {
-        home.quietly(host, &script).context(step)?;
+        home.run_script(host, &script).context(step)?;
         let now = home.qemus(host);
         ensure!(now == before, "{step}: {before:?} ran before, now {now:?}");
     }

@@ -1,7 +1,7 @@
 //! The runbooks that have a script, and the figures that they measure.
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::prose::Home;
+use plasmavmc_tests::lab::prose::DocsLab;
 
 use super::{checkout, commands};
 
@@ -13,11 +13,11 @@ const OVERVIEW: &str = "runbooks/README.md";
 const TABLE: (&str, &str) = ("<!-- measured: begin -->\n", "<!-- measured: end -->\n");
 
 /// Runs the commands of runbooks, and records what their scripts measured.
-fn runbooks_do_what_they_print(home: &Home, names: &[&str]) -> Result<()> {
+fn runbooks_do_what_they_print(home: &DocsLab, names: &[&str]) -> Result<()> {
     for name in names {
         let file = format!("runbooks/{name}.md");
         for block in commands(&file)? {
-            let printed = home.type_in(&block).context(file.clone())?;
+            let printed = home.run_block(&block).context(file.clone())?;
             note_measured(&file, &printed)?;
         }
     }
@@ -96,7 +96,7 @@ fn worst(runbook: &str, rows: &str) -> Result<f64> {
 mod slow {
     use plasmavmc_tests::lab::cluster::Programs;
 
-    use super::super::{ENDS_WITHIN, grpcurl, with_the_demo};
+    use super::super::{ENDS_TIMEOUT, grpcurl, with_the_demo};
     use super::*;
 
     #[test]
@@ -120,15 +120,15 @@ mod slow {
 
     #[test]
     fn the_runbooks_that_make_a_cluster_of_their_own_do_what_they_print() -> Result<()> {
-        let home = Home::build(1)?;
+        let home = DocsLab::build(1)?;
         let programs = Programs::find()?;
-        home.provide(0, &grpcurl()?, "grpcurl")?;
-        home.provide(0, &programs.server, "plasmavmc-server")?;
-        home.provide(0, &programs.guard, "plasmavmc-guard")?;
-        home.quietly(0, &format!("cd '{}'; pwd >/root/.directory", checkout().display()))?;
+        home.install_program(0, &grpcurl()?, "grpcurl")?;
+        home.install_program(0, &programs.server, "plasmavmc-server")?;
+        home.install_program(0, &programs.guard, "plasmavmc-guard")?;
+        home.run_script(0, &format!("cd '{}'; pwd >/root/.directory", checkout().display()))?;
         let names = ["10-disk-slow-or-full", "lost-majority", "two-hosts-and-a-witness"];
         runbooks_do_what_they_print(&home, &names)?;
         note_worst()?;
-        home.until_quiet(0, ENDS_WITHIN)
+        home.until_no_processes(0, ENDS_TIMEOUT)
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::prose::{Home, NAMES};
+use plasmavmc_tests::lab::prose::{DocsLab, HOST_NAMES};
 
 use super::{commands, here, name_of, package, three_hosts, until_done};
 
@@ -24,7 +24,7 @@ dpkg-deb --build tree older.deb
 sed -i 's/^Package: .*/Package: other/' tree/DEBIAN/control
 dpkg-deb --build tree other.deb
 rm -r tree"#;
-const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --disk pool=default,size=16M --copies 2 \
+const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --disk pool=default,size=16M $(plasmavmc vm create --help | grep -om1 -e --copies -e --replicas) 2 \
     --prefer-host $host --wait=agent --kernel /srv/guest-kernel --initrd /srv/guest-initrd \
     --cmdline \"$(</srv/guest-cmdline)\"";
 /// The count is only in the guest's memory.
@@ -36,10 +36,10 @@ perl -MIO::Socket -e '$socket = IO::Socket::INET->new(Listen => 9, LocalPort => 
 plasmavmc image pull stuck-$host --url http://127.0.0.1:8099/stuck.qcow2 --no-wait
 plasmavmc op list | grep "stuck-$host""#;
 
-fn with_a_drain(home: &Home, package: &Path, counts: [u64; 3]) -> Result<()> {
+fn with_a_drain(home: &DocsLab, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
     repack(home, package, "0.1.2")?;
-    let said = home.type_in(&here(
+    let said = home.run_block(&here(
         "plasmavmc cluster upgrade plasmavmc_0.1.2_amd64.deb --host beta --drain --yes; plasmavmc vm list --host beta",
     ))?;
     ensure!(said.contains("on-beta ") && home.qemus(1) != before, "{said}");
@@ -48,7 +48,7 @@ fn with_a_drain(home: &Home, package: &Path, counts: [u64; 3]) -> Result<()> {
 }
 
 /// Forms a cluster with one guest on each host.
-fn form(home: &Home, package: &str) -> Result<()> {
+fn form(home: &DocsLab, package: &str) -> Result<()> {
     let listens = until_done("true </dev/tcp/127.0.0.1/50051");
     for host in 0..3 {
         let enters = match host {
@@ -56,51 +56,51 @@ fn form(home: &Home, package: &str) -> Result<()> {
             _ => "plasmavmc cluster join $(<clipboard)",
         };
         let installs = format!("apt-get install --yes --no-install-recommends {package}");
-        home.quietly(
+        home.run_script(
             host,
             &format!("cd /root; cp guest-* /srv; {installs}; {listens}; {enters}"),
         )?;
     }
-    home.quietly(
+    home.run_script(
         0,
         &until_done("plasmavmc cluster status | grep -E \"3 of 3 (online|alive)\""),
     )?;
-    for host in NAMES {
+    for host in HOST_NAMES {
         let counts = format!("plasmavmc guest exec on-$host -- sh -c '{COUNTS}'");
-        home.type_in(&here(&format!("host={host}; {CREATE}; {counts}")))?;
+        home.run_block(&here(&format!("host={host}; {CREATE}; {counts}")))?;
     }
     until_protected(home, 0)
 }
 
-fn until_protected(home: &Home, host: usize) -> Result<()> {
-    home.quietly(
+fn until_protected(home: &DocsLab, host: usize) -> Result<()> {
+    home.run_script(
         host,
         &until_done("plasmavmc cluster status | grep -E \"(host failure|host may die): yes\""),
     )
 }
 
 /// Waits until each guest has counted on. One that was restarted does not count any more.
-fn counted(home: &Home, mut counts: [u64; 3]) -> Result<[u64; 3]> {
-    for (host, count) in NAMES.iter().zip(&mut counts) {
+fn counted(home: &DocsLab, mut counts: [u64; 3]) -> Result<[u64; 3]> {
+    for (host, count) in HOST_NAMES.iter().zip(&mut counts) {
         let read = format!("plasmavmc guest exec on-{host} -- cat /count");
-        home.quietly(0, &until_done(&format!("[[ $({read}) -gt {count} ]]")))?;
-        *count = home.type_in(&here(&read))?.trim().parse()?;
+        home.run_script(0, &until_done(&format!("[[ $({read}) -gt {count} ]]")))?;
+        *count = home.run_block(&here(&read))?.trim().parse()?;
     }
     Ok(counts)
 }
 
 /// Puts the packages into the home directory of the first host.
-fn repack(home: &Home, package: &Path, version: &str) -> Result<()> {
+fn repack(home: &DocsLab, package: &Path, version: &str) -> Result<()> {
     let directory = home.lab().directory();
     let mut shell = Command::new("sh");
     shell.args(["-ec", REPACK, "repack"]).arg(package).arg(version);
     let output = shell.current_dir(directory).output()?;
     ensure!(output.status.success(), "{output:?}");
-    home.quietly(0, &format!("ln -sf '{}'/*.deb /root", directory.display()))
+    home.run_script(0, &format!("ln -sf '{}'/*.deb /root", directory.display()))
 }
 
-fn refused(home: &Home, arguments: &str, why: &str) -> Result<()> {
-    let said = home.type_in(&here(&format!(
+fn refused(home: &DocsLab, arguments: &str, why: &str) -> Result<()> {
+    let said = home.run_block(&here(&format!(
         "if plasmavmc cluster upgrade {arguments} --yes; then false; fi"
     )))?;
     ensure!(said.contains(why), "{said}");
@@ -108,13 +108,13 @@ fn refused(home: &Home, arguments: &str, why: &str) -> Result<()> {
 }
 
 /// Checks the versions that dpkg knows, and that no server or guard runs a file that was replaced.
-fn have(home: &Home, versions: [&str; 3]) -> Result<()> {
+fn have(home: &DocsLab, versions: [&str; 3]) -> Result<()> {
     for (host, version) in versions.into_iter().enumerate() {
         let script = format!(
             "dpkg-query --show plasmavmc | grep -F {version}
              for name in plasmavmc-serve plasmavmc-guard; do test -e \"$(readlink /proc/$(pgrep -ox $name)/exe)\"; done"
         );
-        home.quietly(host, &script).context(NAMES[host])?;
+        home.run_script(host, &script).context(HOST_NAMES[host])?;
     }
     Ok(())
 }
@@ -129,21 +129,21 @@ mod slow {
         let earlier = std::env::var(EARLIER_ENV).ok();
         let this = format!("./{}", name_of(&package)?);
         if let Some(earlier) = &earlier {
-            home.bring(Path::new(earlier), "earlier.deb")?;
+            home.copy_to_hosts(Path::new(earlier), "earlier.deb")?;
         }
         form(&home, if earlier.is_some() { "./earlier.deb" } else { &this })?;
         let qemus = || [0, 1, 2].map(|host| home.qemus(host));
         let (processes, mut counts) = (qemus(), counted(&home, [0; 3])?);
         for host in (0..3).filter(|_| earlier.is_some()) {
-            home.quietly(host, &format!("host={host}; {OPEN_A_PULL}"))?;
-            home.quietly(
+            home.run_script(host, &format!("host={host}; {OPEN_A_PULL}"))?;
+            home.run_script(
                 host,
                 &format!("cd /root; apt-get install --yes --reinstall --no-install-recommends {this}"),
             )?;
             until_protected(&home, host)?;
             // The last host is still the old version, except in the last round.
             for asked in [host, 2] {
-                home.quietly(
+                home.run_script(
                     asked,
                     &until_done(&format!("plasmavmc op list --all | grep stuck-{host}.*HOST_LOST")),
                 )?;
@@ -159,29 +159,29 @@ mod slow {
         ] {
             refused(&home, file, why)?;
         }
-        home.quietly(
+        home.run_script(
             0,
             "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
         )?;
         // With the server that the command talks to.
-        home.quietly(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
+        home.run_script(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
         refused(
             &home,
             "plasmavmc_0.1.1_amd64.deb",
             "host alpha: the new server would fail to start",
         )?;
-        home.quietly(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
-        home.quietly(1, "touch /refuse")?;
+        home.run_script(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
+        home.run_script(1, "touch /refuse")?;
         refused(
             &home,
             "plasmavmc_0.1.1_amd64.deb --host beta",
             "stopped at host beta: apt-get failed",
         )?;
-        home.quietly(1, "rm /refuse")?;
+        home.run_script(1, "rm /refuse")?;
         have(&home, ["0.1.0"; 3])?;
 
         for block in commands("runbooks/upgrade.md")? {
-            home.type_in(&block)?;
+            home.run_block(&block)?;
         }
         have(&home, ["0.1.1"; 3])?;
         counts = counted(&home, counts)?;

@@ -14,10 +14,10 @@ const FIELDS: Record<string, [path: string, name: string]> = {
   name: ['name', 'name'],
   vcpus: ['vcpus', 'vCPUs'],
   memory: ['memory_mb', 'memory'],
-  copies: ['copies', 'replication'],
+  replicas: ['replicas', 'replication'],
   ha: ['ha', 'HA'],
   agent: ['agent', 'shutdown method'],
-  protected: ['protected', 'deletion protection'],
+  deletionProtection: ['deletion_protection', 'deletion protection'],
   labels: ['labels', 'labels'],
   notes: ['notes', 'notes'],
 };
@@ -30,15 +30,15 @@ const AGENT_POLICIES = [
 ] as const;
 
 function valuesOf(vm: Vm) {
-  const { vcpus = 0, memoryMb = 0n, copies = 1, ha = 0, agent = 0, notes = '', disks = [] } = vm.spec ?? {};
+  const { vcpus = 0, memoryMb = 0n, replicas = 1, ha = 0, agent = 0, notes = '', disks = [] } = vm.spec ?? {};
   const fixed = {
     name: vm.name,
     vcpus: `${vcpus}`,
     memory: typedSize(memoryMb),
-    copies: copies > 1 ? 'yes' : '',
+    replicas: replicas > 1 ? 'yes' : '',
     ha: `${ha}`,
     agent: `${agent}`,
-    protected: vm.spec?.protected ? 'yes' : '',
+    deletionProtection: vm.spec?.deletionProtection ? 'yes' : '',
     labels: labelsOf(vm).join('\n'),
     notes,
   };
@@ -59,10 +59,10 @@ function requestFor(vm: Vm, values: ReturnType<typeof valuesOf>, changed: string
     name: values.name,
     vcpus: Number(values.vcpus),
     memoryMb: parseSize(values.memory),
-    copies: values.copies ? 2 : 1,
+    replicas: values.replicas ? 2 : 1,
     ha: Number(values.ha),
     agent: Number(values.agent),
-    protected: !!values.protected,
+    deletionProtection: !!values.deletionProtection,
     labels: parseLabels(values.labels),
     notes: values.notes,
     disks: vm.spec?.disks.map((disk) => ({
@@ -151,8 +151,8 @@ export function Edit({ vm }: { vm: Vm }) {
         </div>
         <Field label="HA: restart on another host after a host failure" options={policies} {...form.field('ha')} />
         <Field label="Shutdown and reboot method" options={AGENT_POLICIES} {...form.field('agent')} />
-        {disks.length > 0 && <Check label="Keep a replica of the disks on a second host" {...form.field('copies')} />}
-        <Check label="Deletion protection" {...form.field('protected')} />
+        {disks.length > 0 && <Check label="Keep a replica of the disks on a second host" {...form.field('replicas')} />}
+        <Check label="Deletion protection" {...form.field('deletionProtection')} />
         <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
         <Field label="Notes" rows={4} {...form.field('notes')} />
         <div role="status" class="preview">

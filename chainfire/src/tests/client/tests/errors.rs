@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{Member, client, options};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{
-    Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Revision, Txn, TxnAnswer, WatchStream,
+    Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Revision, Txn, TxnResult, WatchStream,
 };
 
 /// A store that returns a given error for its first calls, and may carry out the call anyway.
@@ -49,17 +49,17 @@ impl Faulty {
 
 #[async_trait]
 impl Kv for Faulty {
-    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetAnswer, KvError> {
+    async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
         self.fault()?;
         self.kv.get(key, consistency).await
     }
 
-    async fn range(&self, query: RangeQuery) -> Result<RangeAnswer, KvError> {
+    async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
         self.fault()?;
         self.kv.range(query).await
     }
 
-    async fn txn(&self, txn: Txn) -> Result<TxnAnswer, KvError> {
+    async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         if self.carried_out {
             let answer = self.kv.txn(txn).await;
             return self.fault().and(answer);

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Client, ClientOptions};
 use crate::kv::conformance::{Compactable, PATIENCE, Subject, differential};
 use crate::kv::memory::MemoryKv;
-use crate::kv::{Kv, Limits};
+use crate::kv::{Kv, KvLimits};
 use crate::service::KvService;
 use crate::transport;
 
@@ -91,7 +91,7 @@ fn client_of<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Client {
     Client::new(addresses, options()).expect("a client")
 }
 
-async fn start(limits: Limits) -> Subject {
+async fn start(limits: KvLimits) -> Subject {
     let kv = Arc::new(MemoryKv::new(limits));
     let member = Member::start(Arc::clone(&kv) as _);
     let patient = ClientOptions {
@@ -105,7 +105,7 @@ async fn start(limits: Limits) -> Subject {
         .within(Mutex::new(member))
 }
 
-async fn start_in_memory(limits: Limits) -> Subject {
+async fn start_in_memory(limits: KvLimits) -> Subject {
     Subject::new(Arc::new(MemoryKv::new(limits)), limits)
 }
 

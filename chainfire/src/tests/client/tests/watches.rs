@@ -84,7 +84,10 @@ async fn a_watch_that_cannot_resume_says_why() {
     }
     kv.compact(3).expect("a compaction");
     let _again = Member::start_at(&member.address.clone(), Arc::clone(&kv) as _);
-    let expected = KvError::Compacted { asked: 1, compacted: 3 };
+    let expected = KvError::Compacted {
+        requested: 1,
+        compacted: 3,
+    };
     assert_eq!(watch.next().await, Some(Err(expected)));
 }
 

@@ -34,7 +34,7 @@ fn shouting(requests: Streaming<Vec<u8>>) -> Result<Answers, Status> {
     Ok(history.chain(echo).boxed())
 }
 
-fn keys(sent: Vec<Key>) -> mpsc::Receiver<Key> {
+fn keys(sent: Vec<InputEvent>) -> mpsc::Receiver<InputEvent> {
     let (sender, keys) = mpsc::channel(sent.len().max(1));
     for key in sent {
         sender.try_send(key).unwrap();
@@ -42,26 +42,37 @@ fn keys(sent: Vec<Key>) -> mpsc::Receiver<Key> {
     keys
 }
 
-async fn carried(client: &Client, sent: Vec<Key>, linger: Option<Duration>) -> (Result<Left, Failure>, String) {
+async fn carried(
+    client: &Client,
+    sent: Vec<InputEvent>,
+    linger: Option<Duration>,
+) -> (Result<ConsoleExit, Failure>, String) {
     let mut out = Vec::new();
-    let session = Session::open(client, "web", false).await.unwrap();
-    let left = session.carry(client, keys(sent), &mut out, linger).await;
+    let session = ConsoleSession::open(client, "web", false).await.unwrap();
+    let left = session.relay(client, keys(sent), &mut out, linger).await;
     (left, String::from_utf8(out).unwrap())
 }
 
 #[tokio::test]
 async fn history_comes_first_and_what_is_piped_in_is_answered() {
     let fake = Fake::streaming(shouting).await;
-    let piped = vec![Key::Bytes(b"root\n".to_vec()), Key::Bytes(b"ls\n".to_vec()), Key::End];
+    let piped = vec![
+        InputEvent::Bytes(b"root\n".to_vec()),
+        InputEvent::Bytes(b"ls\n".to_vec()),
+        InputEvent::Eof,
+    ];
     let (left, shown) = carried(&client_of(&[&fake]), piped, Some(LINGER)).await;
-    assert_eq!((left.unwrap(), shown.as_str()), (Left::ByUser, "login: ROOT\nLS\n"));
+    assert_eq!(
+        (left.unwrap(), shown.as_str()),
+        (ConsoleExit::Detached, "login: ROOT\nLS\n")
+    );
 }
 
 #[tokio::test]
 async fn ctrl_bracket_leaves() {
     let fake = Fake::streaming(shouting).await;
-    let (left, _) = carried(&client_of(&[&fake]), vec![Key::Leave], None).await;
-    assert_eq!(left.unwrap(), Left::ByUser);
+    let (left, _) = carried(&client_of(&[&fake]), vec![InputEvent::Detach], None).await;
+    assert_eq!(left.unwrap(), ConsoleExit::Detached);
 }
 
 #[tokio::test]
@@ -70,9 +81,12 @@ async fn a_console_that_the_server_closes_is_over() {
     let (sender, typed) = mpsc::channel(1);
     let mut out = Vec::new();
     let client = client_of(&[&fake]);
-    let session = Session::open(&client, "web", false).await.unwrap();
-    let left = session.carry(&client, typed, &mut out, None).await;
-    assert_eq!((left.unwrap(), out.as_slice()), (Left::Closed, b"bye".as_slice()));
+    let session = ConsoleSession::open(&client, "web", false).await.unwrap();
+    let left = session.relay(&client, typed, &mut out, None).await;
+    assert_eq!(
+        (left.unwrap(), out.as_slice()),
+        (ConsoleExit::Closed, b"bye".as_slice())
+    );
     drop(sender);
 }
 
@@ -83,7 +97,9 @@ async fn a_break_is_taken_up_at_another_server_without_the_history() {
         Ok(stream::iter([Ok(said("one ", false)), broken]).boxed())
     })
     .await;
-    let first = Session::open(&client_of(&[&breaking]), "web", false).await.unwrap();
+    let first = ConsoleSession::open(&client_of(&[&breaking]), "web", false)
+        .await
+        .unwrap();
     let whole = Fake::streaming(|requests| {
         let first = requests.take(1).map(|request| {
             let input = ConsoleInput::decode(request?.as_slice()).unwrap();
@@ -94,9 +110,9 @@ async fn a_break_is_taken_up_at_another_server_without_the_history() {
     .await;
     let (_sender, typed) = mpsc::channel(1);
     let mut out = Vec::new();
-    let left = first.carry(&client_of(&[&whole]), typed, &mut out, None).await.unwrap();
+    let left = first.relay(&client_of(&[&whole]), typed, &mut out, None).await.unwrap();
     let shown = String::from_utf8(out).unwrap();
-    assert_eq!(left, Left::Closed);
+    assert_eq!(left, ConsoleExit::Closed);
     assert!(shown.starts_with("one ") && shown.ends_with("web true"), "{shown}");
     assert!(
         shown.contains("connection lost") && shown.contains("reconnected"),
@@ -107,8 +123,10 @@ async fn a_break_is_taken_up_at_another_server_without_the_history() {
 #[tokio::test]
 async fn a_vm_without_a_console_is_refused_before_anything_else() {
     let fake = Fake::streaming(|_| Err(Status::failed_precondition("web is stopped"))).await;
-    let failure = Session::open(&client_of(&[&fake]), "web", false).await.unwrap_err();
-    assert_eq!(failure.exit(), crate::failure::Exit::Refused);
+    let failure = ConsoleSession::open(&client_of(&[&fake]), "web", false)
+        .await
+        .unwrap_err();
+    assert_eq!(failure.exit(), crate::failure::ExitKind::Refused);
     assert!(
         failure
             .to_string()

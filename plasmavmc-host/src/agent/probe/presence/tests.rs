@@ -4,14 +4,14 @@ fn host(number: u128) -> HostId {
     HostId::from_uuid(Uuid::from_u128(number))
 }
 
-fn presence(number: u128, pool: &Path) -> Presence {
-    Presence::new(host(number), InstanceNonce::from_uuid(Uuid::from_u128(number)), pool)
+fn presence(number: u128, pool: &Path) -> ProbeFile {
+    ProbeFile::new(host(number), InstanceNonce::from_uuid(Uuid::from_u128(number)), pool)
 }
 
-fn look(of: &mut Presence, others: &[u128]) -> (bool, BTreeMap<HostId, Sight>) {
+fn look(of: &mut ProbeFile, others: &[u128]) -> (bool, BTreeMap<HostId, PeerFile>) {
     let others: BTreeSet<HostId> = others.iter().map(|number| host(*number)).collect();
-    match of.look(&others, &others, false).unwrap() {
-        Looked::Seen { is_proven, others } => (is_proven, others),
+    match of.probe(&others, &others, false).unwrap() {
+        PoolProbeResult::Completed { is_proven, others } => (is_proven, others),
         looked => panic!("{looked:?}"),
     }
 }
@@ -25,13 +25,13 @@ fn two_hosts_see_each_other_and_each_others_locks() {
     assert_eq!(seen.keys().copied().collect::<Vec<_>>(), [host(1)]);
     let sight = seen[&host(1)];
     assert!(sight.is_locked);
-    let sign = sight.sign.unwrap();
+    let sign = sight.stamp.unwrap();
     assert_eq!((sign.instance, sign.writer, sign.count), (one.instance, one.writer, 1));
     look(&mut one, &[2]);
-    assert_eq!(look(&mut two, &[1]).1[&host(1)].sign.unwrap().count, 2);
+    assert_eq!(look(&mut two, &[1]).1[&host(1)].stamp.unwrap().count, 2);
     drop(one);
     let left = look(&mut two, &[1]).1[&host(1)];
-    assert_eq!((left.is_locked, left.sign.map(|sign| sign.count)), (false, Some(2)));
+    assert_eq!((left.is_locked, left.stamp.map(|sign| sign.count)), (false, Some(2)));
     // Only the two files remain.
     assert_eq!(fs::read_dir(pool.path().join(DIRECTORY)).unwrap().count(), 2);
 }
@@ -42,9 +42,12 @@ fn a_second_server_of_one_host_does_not_get_its_file() {
     let (mut first, mut second) = (presence(1, pool.path()), presence(1, pool.path()));
     look(&mut first, &[]);
     let none = BTreeSet::new();
-    assert_eq!(second.look(&none, &none, false).unwrap(), Looked::Occupied);
+    assert_eq!(
+        second.probe(&none, &none, false).unwrap(),
+        PoolProbeResult::OwnFileLocked
+    );
     let own = pool.path().join(DIRECTORY).join(host(1).to_string());
-    let content: Content = serde_json::from_slice(&fs::read(own).unwrap()).unwrap();
+    let content: ProbeFileContent = serde_json::from_slice(&fs::read(own).unwrap()).unwrap();
     assert_eq!(content.writer, first.writer, "it wrote without the lock");
     drop(first);
     look(&mut second, &[]);
@@ -56,21 +59,22 @@ fn the_proof_lies_in_the_pool_and_goes_with_it() {
     let directory = pool.path().join("mounted");
     fs::create_dir(&directory).unwrap();
     let none = BTreeSet::new();
-    let proven = |looked: io::Result<Looked>| matches!(looked, Ok(Looked::Seen { is_proven: true, .. }));
+    let proven =
+        |looked: io::Result<PoolProbeResult>| matches!(looked, Ok(PoolProbeResult::Completed { is_proven: true, .. }));
     let mut first = presence(1, &directory);
-    assert!(!proven(first.look(&none, &none, true)), "a new file holds no proof");
-    assert!(proven(first.look(&none, &none, true)));
+    assert!(!proven(first.probe(&none, &none, true)), "a new file holds no proof");
+    assert!(proven(first.probe(&none, &none, true)));
     drop(first);
     let mut second = presence(1, &directory);
-    assert!(proven(second.look(&none, &none, false)), "a restart forgot it");
+    assert!(proven(second.probe(&none, &none, false)), "a restart forgot it");
     // As after an unmount: the path leads to another directory.
     fs::rename(&directory, pool.path().join("away")).unwrap();
-    assert!(second.look(&none, &none, true).is_err());
+    assert!(second.probe(&none, &none, true).is_err());
     fs::create_dir(&directory).unwrap();
-    assert!(!proven(second.look(&none, &none, true)));
+    assert!(!proven(second.probe(&none, &none, true)));
     fs::remove_dir_all(&directory).unwrap();
     fs::rename(pool.path().join("away"), &directory).unwrap();
-    assert!(proven(second.look(&none, &none, false)));
+    assert!(proven(second.probe(&none, &none, false)));
 }
 
 #[test]
@@ -83,6 +87,6 @@ fn a_file_that_is_cut_or_foreign_says_nothing() {
     for bytes in [&content[..], &content[..content.len() - 3], b""] {
         fs::write(&other, bytes).unwrap();
         let sight = look(&mut one, &[2]).1[&host(2)];
-        assert_eq!((sight.sign, sight.is_locked), (None, false));
+        assert_eq!((sight.stamp, sight.is_locked), (None, false));
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 
 /// What is seen of host 2's file: its content, and whether it is locked.
-type Seen = Option<(Option<Sign>, bool)>;
+type Seen = Option<(Option<ProbeStamp>, bool)>;
 
 fn host(number: u128) -> HostId {
     HostId::from_uuid(Uuid::from_u128(number))
@@ -12,38 +12,38 @@ fn nonce(number: u128) -> InstanceNonce {
 }
 
 /// Host 2's file, written by instance 2 and this process for the nth time.
-fn sign(writer: u128, count: u64) -> Option<Sign> {
-    Some(Sign {
+fn sign(writer: u128, count: u64) -> Option<ProbeStamp> {
+    Some(ProbeStamp {
         instance: nonce(2),
         writer: Uuid::from_u128(writer),
         count,
     })
 }
 
-fn seen(sight: Seen, is_proven: bool) -> Looked {
-    let sight = sight.map(|(sign, is_locked)| (host(2), Sight { sign, is_locked }));
-    Looked::Seen {
+fn seen(sight: Seen, is_proven: bool) -> PoolProbeResult {
+    let sight = sight.map(|(stamp, is_locked)| (host(2), PeerFile { stamp, is_locked }));
+    PoolProbeResult::Completed {
         is_proven,
         others: sight.into_iter().collect(),
     }
 }
 
-fn other(has_it: bool, offers_it: bool) -> BTreeMap<HostId, Other> {
-    let other = Other {
+fn other(has_pool: bool, offers_shared: bool) -> BTreeMap<HostId, PoolPeer> {
+    let other = PoolPeer {
         name: "two".to_owned(),
         instance: nonce(2),
-        has_it,
-        offers_it,
+        has_pool,
+        offers_shared,
     };
     BTreeMap::from([(host(2), other)])
 }
 
-fn word(verdict: &Verdict) -> &str {
+fn word(verdict: &SharingStatus) -> &str {
     match verdict {
-        Verdict::Alone => "alone",
-        Verdict::Open => "open",
-        Verdict::Shared => "shared",
-        Verdict::NotShared(_) => "not shared",
+        SharingStatus::Alone => "alone",
+        SharingStatus::Unverified => "open",
+        SharingStatus::Shared => "shared",
+        SharingStatus::NotShared(_) => "not shared",
     }
 }
 
@@ -52,7 +52,7 @@ fn one_look_says_what_it_can() {
     let nobody = BTreeMap::new;
     let mut of_another_life = sign(1, 1);
     of_another_life.as_mut().unwrap().instance = nonce(9);
-    let table: [(&str, Seen, BTreeMap<HostId, Other>, &str); 8] = [
+    let table: [(&str, Seen, BTreeMap<HostId, PoolPeer>, &str); 8] = [
         ("nobody there", None, nobody(), "alone"),
         ("another without the pool", None, other(false, false), "alone"),
         ("another that is not there yet", None, other(true, false), "open"),
@@ -88,23 +88,23 @@ fn one_look_says_what_it_can() {
         ),
     ];
     for (name, sight, alive, expected) in table {
-        let verdict = Memory::default().learn(&seen(sight, false), &alive, 0);
+        let verdict = SharingVerifier::default().evaluate(&seen(sight, false), &alive, 0);
         assert_eq!(word(&verdict), expected, "{name}");
     }
     // The lock of a host that is not known to be alive proves nothing.
-    let verdict = Memory::default().learn(&seen(Some((sign(1, 1), true)), false), &nobody(), 0);
-    assert_ne!(verdict, Verdict::Shared);
+    let verdict = SharingVerifier::default().evaluate(&seen(Some((sign(1, 1), true)), false), &nobody(), 0);
+    assert_ne!(verdict, SharingStatus::Shared);
 }
 
 /// Checks in order, one per second, of host 2, which is alive and offers the pool.
 fn history(name: &str, is_proven: bool, looks: &[(Seen, &str)]) {
-    let mut memory = Memory {
+    let mut memory = SharingVerifier {
         is_proven,
-        ..Memory::default()
+        ..SharingVerifier::default()
     };
     for (number, (sight, expected)) in looks.iter().enumerate() {
         let looked = seen(*sight, memory.is_proven);
-        let verdict = memory.learn(&looked, &other(true, true), number as u64 * 1000);
+        let verdict = memory.evaluate(&looked, &other(true, true), number as u64 * 1000);
         assert_eq!(word(&verdict), *expected, "{name}, look {number}");
         assert_eq!(memory.is_proven, *expected == "shared", "{name}, look {number}");
     }
@@ -160,73 +160,79 @@ fn a_file_that_is_written_on_with_its_lock_free_says_that_locks_do_not_work() {
 
 #[test]
 fn what_was_proven_stays_so_when_the_witness_dies() {
-    let mut memory = Memory::default();
+    let mut memory = SharingVerifier::default();
     let locked = seen(Some((sign(1, 1), true)), false);
-    assert_eq!(memory.learn(&locked, &other(true, true), 0), Verdict::Shared);
+    assert_eq!(memory.evaluate(&locked, &other(true, true), 0), SharingStatus::Shared);
     for looked in [seen(None, true), seen(Some((sign(1, 1), false)), true)] {
         for alive in [BTreeMap::new(), other(true, true)] {
-            assert_eq!(memory.learn(&looked, &alive, 1000), Verdict::Shared);
+            assert_eq!(memory.evaluate(&looked, &alive, 1000), SharingStatus::Shared);
         }
     }
     // The path leads to another directory now, in which nothing was proven.
-    assert_eq!(memory.learn(&seen(None, false), &BTreeMap::new(), 2000), Verdict::Alone);
+    assert_eq!(
+        memory.evaluate(&seen(None, false), &BTreeMap::new(), 2000),
+        SharingStatus::Alone
+    );
     assert!(!memory.is_proven);
 }
 
 #[test]
 fn a_host_that_offers_another_directory_is_no_company() {
-    let mut memory = Memory::default();
-    let stranger = |offers_it| {
+    let mut memory = SharingVerifier::default();
+    let stranger = |offers_shared| {
         let mut alive = other(true, true);
-        let third = Other {
+        let third = PoolPeer {
             name: "three".to_owned(),
             instance: nonce(3),
-            has_it: true,
-            offers_it,
+            has_pool: true,
+            offers_shared,
         };
         alive.insert(host(3), third);
         alive
     };
     let with_two = seen(Some((sign(1, 1), true)), false);
     assert_eq!(
-        memory.learn(&with_two, &stranger(true), 0),
-        Verdict::Open,
+        memory.evaluate(&with_two, &stranger(true), 0),
+        SharingStatus::Unverified,
         "not in a hurry"
     );
-    let later = memory.learn(&with_two, &stranger(true), LASTS_MS);
+    let later = memory.evaluate(&with_two, &stranger(true), GRACE_PERIOD_MS);
     assert!(
-        matches!(&later, Verdict::NotShared(why) if why.starts_with("three ")),
+        matches!(&later, SharingStatus::NotShared(why) if why.starts_with("three ")),
         "{later:?}"
     );
     // This stays so when the other host stops offering the pool, too. Otherwise both would start again.
-    let later = memory.learn(&with_two, &stranger(false), LASTS_MS + 1);
+    let later = memory.evaluate(&with_two, &stranger(false), GRACE_PERIOD_MS + 1);
     assert_eq!(word(&later), "not shared");
     assert_eq!(
-        memory.learn(&with_two, &other(true, true), LASTS_MS + 2),
-        Verdict::Shared
+        memory.evaluate(&with_two, &other(true, true), GRACE_PERIOD_MS + 2),
+        SharingStatus::Shared
     );
     // A host that appears later gets time: the directory may be cached.
     let proven = seen(Some((sign(1, 1), true)), true);
-    assert_eq!(memory.learn(&proven, &stranger(true), LASTS_MS + 3), Verdict::Shared);
-    let late = memory.learn(&proven, &stranger(true), 2 * LASTS_MS + 3);
+    assert_eq!(
+        memory.evaluate(&proven, &stranger(true), GRACE_PERIOD_MS + 3),
+        SharingStatus::Shared
+    );
+    let late = memory.evaluate(&proven, &stranger(true), 2 * GRACE_PERIOD_MS + 3);
     assert_eq!(word(&late), "not shared");
 }
 
 #[test]
 fn a_mount_or_another_server_of_this_host_rules_it_out() {
-    let mut memory = Memory::default();
+    let mut memory = SharingVerifier::default();
     let locked = seen(Some((sign(1, 1), true)), false);
-    assert_eq!(memory.learn(&locked, &other(true, true), 0), Verdict::Shared);
+    assert_eq!(memory.evaluate(&locked, &other(true, true), 0), SharingStatus::Shared);
     let alive = other(true, true);
     assert_eq!(
-        memory.learn(&Looked::Occupied, &alive, 10),
-        Verdict::Shared,
+        memory.evaluate(&PoolProbeResult::OwnFileLocked, &alive, 10),
+        SharingStatus::Shared,
         "it is just ending"
     );
-    let lasting = memory.learn(&Looked::Occupied, &alive, 10 + LASTS_MS);
+    let lasting = memory.evaluate(&PoolProbeResult::OwnFileLocked, &alive, 10 + GRACE_PERIOD_MS);
     assert_eq!(word(&lasting), "not shared");
     let why = "it is NFS 3".to_owned();
-    let refused = memory.learn(&Looked::Refused(why.clone()), &alive, 20);
-    assert_eq!(refused, Verdict::NotShared(why));
+    let refused = memory.evaluate(&PoolProbeResult::UnsuitableMount(why.clone()), &alive, 20);
+    assert_eq!(refused, SharingStatus::NotShared(why));
     assert!(!memory.is_proven);
 }

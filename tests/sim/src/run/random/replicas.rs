@@ -2,20 +2,20 @@
 
 use plasmavmc_types::{HostMode, OperationKind};
 
-use super::faults::Faults;
-use crate::world::outside::Outside;
+use super::faults::FaultGenerator;
+use crate::world::external::ExternalEvent;
 use crate::world::replicas::StorageFault;
 
-impl Faults<'_> {
+impl FaultGenerator<'_> {
     fn reboot(&mut self, site: usize, at_ms: u64, until_ms: u64) {
-        self.push(at_ms, Outside::PowerOff(site));
-        self.push(until_ms, Outside::PowerOn(site, 1500));
+        self.push(at_ms, ExternalEvent::PowerOff(site));
+        self.push(until_ms, ExternalEvent::PowerOn(site, 1500));
     }
 
     pub fn replica_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
-        let other = self.site();
-        let vm = self.vm();
-        let storage = |fault| Outside::Storage(site, fault);
+        let other = self.random_site();
+        let vm = self.random_vm();
+        let storage = |fault| ExternalEvent::Storage(site, fault);
         match self.rng.below(11) {
             0 => self.reboot(site, at_ms, at_ms + 300),
             1 => self.push(at_ms, storage(StorageFault::KillExports)),
@@ -39,47 +39,50 @@ impl Faults<'_> {
             }
             // A replica falls behind, then the primary dies.
             6 => {
-                self.cut_for(site, at_ms, at_ms + 4000);
-                let dies_ms = at_ms + self.rng.within((3000, 6000));
+                self.isolate_during(site, at_ms, at_ms + 4000);
+                let dies_ms = at_ms + self.rng.in_range((3000, 6000));
                 self.reboot(other, dies_ms, until_ms + 16_000);
-                self.push(at_ms + 16_000, Outside::Recover(vm, site));
+                self.push(at_ms + 16_000, ExternalEvent::Recover(vm, site));
             }
             7 => {
-                self.push(at_ms, Outside::Ask(vm, OperationKind::Stop { force: false }));
+                self.push(
+                    at_ms,
+                    ExternalEvent::Operation(vm, OperationKind::Stop { force: false }),
+                );
                 self.reboot(site, at_ms + 2500, at_ms + 3000);
-                self.push(until_ms + 2000, Outside::Ask(vm, OperationKind::Start));
+                self.push(until_ms + 2000, ExternalEvent::Operation(vm, OperationKind::Start));
             }
             8 => {
-                self.push(at_ms, Outside::DrainLive(site));
-                self.push(until_ms, Outside::Mode(site, HostMode::Active));
+                self.push(at_ms, ExternalEvent::DrainLive(site));
+                self.push(until_ms, ExternalEvent::Mode(site, HostMode::Active));
                 self.reactivate(site);
             }
             _ if self.setup.guards_hang => {
-                self.push(at_ms, Outside::HoldGuard(site, 15_000));
-                self.push(at_ms, Outside::KillServer(site));
-                self.push(at_ms + 15_000, Outside::StartServer(site));
+                self.push(at_ms, ExternalEvent::BlockGuard(site, 15_000));
+                self.push(at_ms, ExternalEvent::KillServer(site));
+                self.push(at_ms + 15_000, ExternalEvent::StartServer(site));
             }
-            _ => self.push(at_ms, Outside::Migrate(vm, site)),
+            _ => self.push(at_ms, ExternalEvent::Migrate(vm, site)),
         }
     }
 
     /// One failure of a healthy cluster, which nobody repairs before the end.
     pub fn single_failure(&mut self, at_ms: u64) {
-        let site = self.site();
+        let site = self.random_site();
         let fault = match self.rng.below(9) {
             0 => return self.reboot(site, at_ms, at_ms + 300),
-            1 => Outside::PowerOff(site),
-            2 => Outside::Cut(site),
+            1 => ExternalEvent::PowerOff(site),
+            2 => ExternalEvent::Isolate(site),
             3 => {
                 let other = (site + 1) % self.setup.hosts.len();
-                self.push(at_ms, Outside::CutOneWay(other, site));
-                Outside::CutOneWay(site, other)
+                self.push(at_ms, ExternalEvent::CutOneWay(other, site));
+                ExternalEvent::CutOneWay(site, other)
             }
-            4 => Outside::KillServer(site),
-            5 => Outside::GuestDies(self.vm()),
-            6 => Outside::Storage(site, StorageFault::FailDisk),
-            7 => Outside::Storage(site, StorageFault::StallExports),
-            _ => Outside::Storage(site, StorageFault::KillExports),
+            4 => ExternalEvent::KillServer(site),
+            5 => ExternalEvent::GuestDies(self.random_vm()),
+            6 => ExternalEvent::Storage(site, StorageFault::FailDisk),
+            7 => ExternalEvent::Storage(site, StorageFault::StallExports),
+            _ => ExternalEvent::Storage(site, StorageFault::KillExports),
         };
         self.push(at_ms, fault);
     }

@@ -3,53 +3,57 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use plasmavmc_core::replicas::replica::{self, PoolDisk};
-use plasmavmc_core::replicas::{COPIES, Known};
+use plasmavmc_core::replicas::replica::{self, PoolDiskState};
+use plasmavmc_core::replicas::{MIN_REPLICAS, ReplicaSet};
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{Copies, CopyState, VmId};
+use plasmavmc_types::{ReplicaRecord, ReplicaState, VmId};
 
 use super::keeper::Step;
 use crate::breaks::Break;
 use crate::world::World;
 
-fn record_in(change: &mut Transaction) -> Option<&mut Copies> {
+fn record_in(change: &mut Transaction) -> Option<&mut ReplicaRecord> {
     change.puts.iter_mut().find_map(|entry| match entry {
-        Entry::Copies(_, record) => Some(record),
+        Entry::Replicas(_, record) => Some(record),
         _ => None,
     })
 }
 
-fn relabel(record: &mut Copies, from: CopyState, to: CopyState) {
-    for replica in record.copies.values_mut().filter(|replica| replica.state == from) {
+fn relabel(record: &mut ReplicaRecord, from: ReplicaState, to: ReplicaState) {
+    for replica in record.replicas.values_mut().filter(|replica| replica.state == from) {
         replica.state = to;
     }
 }
 
-fn relabel_all(view: &mut Arc<ClusterView>, from: CopyState, to: CopyState) {
-    for record in Arc::make_mut(view).vms.values_mut().filter_map(|vm| vm.copies.as_mut()) {
+fn relabel_all(view: &mut Arc<ClusterView>, from: ReplicaState, to: ReplicaState) {
+    for record in Arc::make_mut(view)
+        .vms
+        .values_mut()
+        .filter_map(|vm| vm.replicas.as_mut())
+    {
         relabel(&mut record.value, from, to);
     }
 }
 
 impl World {
     pub fn break_controller_view(&self, view: &mut Arc<ClusterView>) {
-        if self.breaks(Break::AnyCopy) {
-            relabel_all(view, CopyState::Out, CopyState::In);
+        if self.has_break(Break::AnyCopy) {
+            relabel_all(view, ReplicaState::OutOfSync, ReplicaState::InSync);
         }
     }
 
     pub(super) fn broken_keeper_view(&self, site: usize, vm: VmId, view: &ClusterView) -> Option<ClusterView> {
         let breaks = [Break::UncleanAttach, Break::ColdStartEarly, Break::IdleReplica];
-        let broken = breaks.into_iter().find(|broken| self.breaks(*broken))?;
+        let broken = breaks.into_iter().find(|broken| self.has_break(*broken))?;
         let here = &self.sites[site];
-        let known = Known::of(view, vm).filter(|known| known.owner() == here.host)?;
+        let known = ReplicaSet::of(view, vm).filter(|known| known.primary() == here.host)?;
         let mut view = view.clone();
-        let record = &mut view.vms.get_mut(&vm)?.copies.as_mut()?.value;
+        let record = &mut view.vms.get_mut(&vm)?.replicas.as_mut()?.value;
         match broken {
-            Break::UncleanAttach => record.clean |= !record.live && here.living(vm).is_some(),
-            Break::ColdStartEarly => record.copies.get_mut(&here.host)?.boot = Some(here.boot),
+            Break::UncleanAttach => record.clean |= !record.live && here.live_qemu(vm).is_some(),
+            Break::ColdStartEarly => record.replicas.get_mut(&here.host)?.boot = Some(here.boot),
             _ => {
                 for (host, replica) in known.in_set_except(here.host).filter(|_| record.live) {
                     view.hosts.get_mut(&host)?.session.as_mut()?.value.boot_id = replica.boot?;
@@ -61,32 +65,33 @@ impl World {
 
     pub(super) fn broken_recovery_view(&self) -> Arc<ClusterView> {
         let mut view = self.store.newest().clone();
-        if self.breaks(Break::MixtureUntold) {
-            relabel_all(&mut view, CopyState::Copying, CopyState::Out);
+        if self.has_break(Break::MixtureUntold) {
+            relabel_all(&mut view, ReplicaState::Syncing, ReplicaState::OutOfSync);
         }
         view
     }
 
     pub(super) fn break_recovery(&self, mut change: Transaction) -> Transaction {
-        if let Some(record) = record_in(&mut change).filter(|_| self.breaks(Break::SpareIgnored)) {
-            relabel(record, CopyState::Spared, CopyState::Out);
+        if let Some(record) = record_in(&mut change).filter(|_| self.has_break(Break::SpareIgnored)) {
+            relabel(record, ReplicaState::Diverged, ReplicaState::OutOfSync);
         }
         change
     }
 }
 
 impl Step<'_> {
-    pub fn decide_files_with_breaks(&self, facts: replica::Facts<'_>) -> Option<replica::Action> {
-        let breaks = |broken| self.world.breaks(broken);
-        let is_owner = facts.known.owner() == self.host;
+    pub fn decide_files_with_breaks(&self, facts: replica::ReplicaInput<'_>) -> Option<replica::ReplicaAction> {
+        let breaks = |broken| self.world.has_break(broken);
+        let is_owner = facts.set.primary() == self.host;
         if let Some(own) = facts
-            .known
-            .copy(self.host)
+            .set
+            .replica(self.host)
             .filter(|own| !is_owner && facts.files == Some(own.id))
         {
-            let is_being_replaced = own.state == CopyState::In && facts.known.copies.value.copies.len() > COPIES;
-            if own.drop && breaks(Break::DropUnchecked) || is_being_replaced && breaks(Break::DropEarly) {
-                return Some(replica::Action::Delete);
+            let is_being_replaced =
+                own.state == ReplicaState::InSync && facts.set.replicas.value.replicas.len() > MIN_REPLICAS;
+            if own.is_surplus && breaks(Break::DropUnchecked) || is_being_replaced && breaks(Break::DropEarly) {
+                return Some(replica::ReplicaAction::Delete);
             }
         }
         let ignores_exports = breaks(if is_owner {
@@ -95,10 +100,10 @@ impl Step<'_> {
             Break::OldExport
         });
         let none = BTreeSet::new();
-        replica::step(&replica::Facts {
+        replica::step(&replica::ReplicaInput {
             exports: if ignores_exports { &none } else { facts.exports },
             disk: if breaks(Break::NoCounter) {
-                PoolDisk::Known
+                PoolDiskState::Unchanged
             } else {
                 facts.disk
             },
@@ -107,25 +112,25 @@ impl Step<'_> {
     }
 
     pub fn break_commit(&self, change: &mut Transaction) {
-        let breaks = |broken| self.world.breaks(broken);
-        let Some(known) = Known::of(self.view, self.vm) else {
+        let breaks = |broken| self.world.has_break(broken);
+        let Some(known) = ReplicaSet::of(self.view, self.vm) else {
             return;
         };
         change.expects.retain(|key, _| match key {
-            Key::Copies(_) | Key::Placement(_) => !breaks(Break::NoCompare),
+            Key::Replicas(_) | Key::Placement(_) => !breaks(Break::NoCompare),
             Key::Session(host) if *host == self.host => !breaks(Break::NoSession),
             _ => true,
         });
         let Some(next) = record_in(change) else { return };
-        for (host, replica) in &mut next.copies {
-            let Some(old) = known.copy(*host).filter(|old| old.state == CopyState::Out) else {
+        for (host, replica) in &mut next.replicas {
+            let Some(old) = known.replica(*host).filter(|old| old.state == ReplicaState::OutOfSync) else {
                 continue;
             };
             if breaks(Break::NotedAnyQemu) {
-                replica.full = old.full;
+                replica.needs_full_sync = old.needs_full_sync;
             }
-            if breaks(Break::RecordFirstIn) && replica.state == CopyState::Copying {
-                replica.state = CopyState::In;
+            if breaks(Break::RecordFirstIn) && replica.state == ReplicaState::Syncing {
+                replica.state = ReplicaState::InSync;
             }
         }
     }

@@ -10,18 +10,18 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::replicas::Known;
+use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::accept::accept;
-use plasmavmc_core::replicas::replica::PoolDisk;
+use plasmavmc_core::replicas::replica::PoolDiskState;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{Copies, CopyState, HostId, Incarnation, PauseCause, VmId};
+use plasmavmc_types::{HostId, Incarnation, PauseCause, ReplicaRecord, ReplicaState, VmId};
 
 use super::BLOCKS;
 use super::io::{IoError, Request};
-use crate::store::By;
+use crate::store::TxnAuthor;
 use crate::world::World;
-use crate::world::host::{Run, Site};
+use crate::world::host::{SimRunState, Site};
 
 const NO_LOST_WRITE: &str = "no lost write";
 
@@ -68,28 +68,28 @@ impl Ledger {
     }
 }
 
-fn in_sync(record: &Copies) -> Vec<HostId> {
+fn in_sync(record: &ReplicaRecord) -> Vec<HostId> {
     let replicas = record
-        .copies
+        .replicas
         .iter()
-        .filter(|(_, replica)| replica.state == CopyState::In);
+        .filter(|(_, replica)| replica.state == ReplicaState::InSync);
     replicas.map(|(host, _)| *host).collect()
 }
 
 impl World {
     fn ledger(&mut self, vm: VmId) -> &mut Ledger {
-        self.check.ledgers.entry(vm).or_default()
+        self.checker.ledgers.entry(vm).or_default()
     }
 
     fn disk_violation(&mut self, rule: &'static str, site: usize, vm: VmId, text: &str) {
-        self.violated(
+        self.report_violation(
             rule,
             format!("{} on {}: {text}", self.vm_name(vm), self.sites[site].name),
         );
     }
 
     fn is_superseded(&mut self, site: usize, vm: VmId) -> bool {
-        self.sites[site].living(vm).map(|qemu| qemu.incarnation) < self.ledger(vm).incarnation
+        self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation) < self.ledger(vm).incarnation
     }
 
     pub(super) fn record_request(&mut self, site: usize, vm: VmId, request: Request) {
@@ -131,8 +131,8 @@ impl World {
         if self.is_superseded(site, vm) {
             return;
         }
-        let incarnation = self.sites[site].living(vm).map(|qemu| qemu.incarnation);
-        let has_replicas = Known::of(self.store.newest(), vm).is_some();
+        let incarnation = self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation);
+        let has_replicas = ReplicaSet::of(self.store.newest(), vm).is_some();
         let ledger = self.ledger(vm);
         if !ledger.has_flushed(&file.cached) || has_replicas && !ledger.has_acknowledged(&file.cached) {
             let text = format!("the guest reads {:?}, expected {ledger:?}", file.cached);
@@ -147,17 +147,19 @@ impl World {
     }
 
     fn check_in_sync(&mut self, vm: VmId) {
-        let known = Known::of(self.store.newest(), vm).filter(|known| !known.is_deleted());
-        let (Some(known), Some(ledger)) = (known, self.check.ledgers.get(&vm)) else {
+        let known = ReplicaSet::of(self.store.newest(), vm).filter(|known| !known.is_deleted());
+        let (Some(known), Some(ledger)) = (known, self.checker.ledgers.get(&vm)) else {
             return;
         };
         let stale = self.sites.iter().find_map(|site| {
-            let replica = known.copy(site.host).filter(|replica| replica.state == CopyState::In)?;
+            let replica = known
+                .replica(site.host)
+                .filter(|replica| replica.state == ReplicaState::InSync)?;
             let file = site
                 .storage
                 .files
                 .get(&vm)
-                .filter(|_| site.storage.disk() == PoolDisk::Known)?;
+                .filter(|_| site.storage.disk() == PoolDiskState::Unchanged)?;
             let has_cache = site.powered && replica.boot == Some(site.boot);
             let is_stale = !ledger.has_flushed(&file.durable) || has_cache && !ledger.has_acknowledged(&file.cached);
             is_stale.then(|| (site.index, format!("{file:?} counts as in sync, expected {ledger:?}")))
@@ -168,37 +170,39 @@ impl World {
     }
 
     /// Checks a change of the replica record that has just been committed.
-    pub fn check_replica_record(&mut self, before: &ClusterView, by: By, vm: VmId, next: &Copies) {
+    pub fn check_replica_record(&mut self, before: &ClusterView, by: TxnAuthor, vm: VmId, next: &ReplicaRecord) {
         self.log_replica_record(before, vm, next);
-        let Some(known) = Known::of(before, vm) else { return };
-        let (old, new) = (in_sync(&known.copies.value), in_sync(next));
+        let Some(known) = ReplicaSet::of(before, vm) else {
+            return;
+        };
+        let (old, new) = (in_sync(&known.replicas.value), in_sync(next));
         self.counts.resyncs += u64::from(new.len() > old.len());
-        if let By::Keeper(site) = by
+        if let TxnAuthor::Keeper(site) = by
             && old != new
-            && !known.is_open(self.sites[site].host)
+            && !known.has_open_session(self.sites[site].host)
         {
             self.disk_violation("I6", site, vm, "a fenced host has changed which replicas are in sync");
         }
-        let boot = |record: &Copies| record.copies.get(&known.owner()).and_then(|replica| replica.boot);
-        let is_cold_start = next.live && boot(next) != boot(&known.copies.value);
-        if is_cold_start && !old.iter().any(|host| known.is_there(*host)) {
+        let boot = |record: &ReplicaRecord| record.replicas.get(&known.primary()).and_then(|replica| replica.boot);
+        let is_cold_start = next.live && boot(next) != boot(&known.replicas.value);
+        if is_cold_start && !old.iter().any(|host| known.is_in_sync(*host)) {
             self.counts.cold_starts += 1;
             self.ledger(vm).acknowledged = [0; BLOCKS];
         }
         let now_ms = self.now_ms;
-        for (host, _) in next.copies.iter().filter(|(_, replica)| replica.drop) {
+        for (host, _) in next.replicas.iter().filter(|(_, replica)| replica.is_surplus) {
             self.ledger(vm).surplus_since_ms.entry(*host).or_insert(now_ms);
         }
-        if let (By::Client, [host]) = (by, new.as_slice()) {
-            self.record_accepted_loss(self.site_of(*host), vm, &old);
+        if let (TxnAuthor::Client, [host]) = (by, new.as_slice()) {
+            self.record_accepted_loss(self.site_index(*host), vm, &old);
         }
         self.check_in_sync(vm);
     }
 
-    fn log_replica_record(&mut self, before: &ClusterView, vm: VmId, next: &Copies) {
-        let describe = |record: &Copies| {
-            let replicas = record.copies.iter().map(|(host, replica)| {
-                let surplus = if replica.drop { " surplus" } else { "" };
+    fn log_replica_record(&mut self, before: &ClusterView, vm: VmId, next: &ReplicaRecord) {
+        let describe = |record: &ReplicaRecord| {
+            let replicas = record.replicas.iter().map(|(host, replica)| {
+                let surplus = if replica.is_surplus { " surplus" } else { "" };
                 format!("{} {:?}{surplus}", self.host_name(*host), replica.state).to_lowercase()
             });
             format!(
@@ -208,8 +212,8 @@ impl World {
             )
         };
         let text = describe(next);
-        if Known::of(before, vm).is_some_and(|known| describe(&known.copies.value) == text) {
-            self.detail(|| {
+        if ReplicaSet::of(before, vm).is_some_and(|known| describe(&known.replicas.value) == text) {
+            self.log_detail(|| {
                 format!(
                     "{text}; live {}, clean {}, moving {}",
                     next.live,
@@ -218,22 +222,22 @@ impl World {
                 )
             });
         } else {
-            self.fact(|| text);
+            self.log_fact(|| text);
         }
     }
 
     /// An admin recovers a VM from an older replica, after making sure that the hosts with newer data are off.
     pub fn recover_from_replica(&self, vm: VmId, site: usize) -> Option<Transaction> {
         let view = self.broken_recovery_view();
-        let known = Known::of(&view, vm).filter(|known| !known.is_deleted())?;
-        let newer = in_sync(&known.copies.value);
-        let is_in_use = |site: &Site| site.powered && newer.contains(&site.host) || site.living(vm).is_some();
+        let known = ReplicaSet::of(&view, vm).filter(|known| !known.is_deleted())?;
+        let newer = in_sync(&known.replicas.value);
+        let is_in_use = |site: &Site| site.powered && newer.contains(&site.host) || site.live_qemu(vm).is_some();
         let here = &self.sites[site];
-        if self.sites.iter().any(is_in_use) || !here.is_up() || here.storage.disk() == PoolDisk::Replaced {
+        if self.sites.iter().any(is_in_use) || !here.is_up() || here.storage.disk() == PoolDiskState::Replaced {
             return None;
         }
         let id = known
-            .copy(here.host)
+            .replica(here.host)
             .and(here.storage.files.get(&vm))
             .map(|file| file.id);
         accept(&known, here.host, id)
@@ -284,7 +288,7 @@ impl World {
     }
 
     /// A surplus replica must outlive a host that was already dead when it became surplus.
-    pub(super) fn check_deletion(&mut self, site: usize, known: &Known<'_>) {
+    pub(super) fn check_deletion(&mut self, site: usize, known: &ReplicaSet<'_>) {
         let Some(spec) = known.spec().filter(|_| !known.is_deleted()) else {
             return;
         };
@@ -292,9 +296,9 @@ impl World {
         let host = self.sites[site].host;
         let since_ms = self.ledger(known.vm).surplus_since_ms.remove(&host);
         let remaining = known.in_set_except(host).filter(|(other, _)| {
-            self.sites[self.site_of(*other)].powered || self.check.heartbeats.get(other).copied() >= since_ms
+            self.sites[self.site_index(*other)].powered || self.checker.heartbeats.get(other).copied() >= since_ms
         });
-        if remaining.count() < spec.copies as usize {
+        if remaining.count() < spec.replicas as usize {
             self.disk_violation(
                 "enough replicas",
                 site,
@@ -306,26 +310,26 @@ impl World {
 
     /// Whether all up-to-date files of a VM were lost with replaced pools, so that it cannot start.
     pub fn has_lost_disks(&self, vm: VmId) -> bool {
-        let Some(known) = Known::of(self.store.newest(), vm).filter(|known| !known.is_deleted()) else {
+        let Some(known) = ReplicaSet::of(self.store.newest(), vm).filter(|known| !known.is_deleted()) else {
             return false;
         };
-        let has_files = |host: &HostId| self.sites[self.site_of(*host)].storage.files.contains_key(&vm);
-        self.sites.iter().any(|site| site.storage.was_replaced) && !in_sync(&known.copies.value).iter().any(has_files)
+        let has_files = |host: &HostId| self.sites[self.site_index(*host)].storage.files.contains_key(&vm);
+        self.sites.iter().any(|site| site.storage.was_replaced) && !in_sync(&known.replicas.value).iter().any(has_files)
     }
 
     /// How the replicas of a VM differ from their desired state.
     pub fn unsettled_replicas(&self, vm: VmId) -> Option<String> {
-        let known = Known::of(self.store.newest(), vm)?;
-        let site = &self.sites[self.site_of(known.owner())];
+        let known = ReplicaSet::of(self.store.newest(), vm)?;
+        let site = &self.sites[self.site_index(known.primary())];
         let graph = site.storage.graphs.get(&vm)?;
-        let replicas = &known.copies.value.copies;
-        let is_settled = match site.living(vm)?.run {
+        let replicas = &known.replicas.value.replicas;
+        let is_settled = match site.live_qemu(vm)?.run {
             // After an error of its only disk, a guest waits for its admin.
-            Run::Paused(PauseCause::IoError) => graph.error != Some(IoError::Replica),
+            SimRunState::Paused(PauseCause::IoError) => graph.error != Some(IoError::Replica),
             _ => {
                 let spec = known.spec()?;
-                let is_complete = spec.is_replicated() && replicas.len() == spec.copies as usize;
-                is_complete && !graph.is_halted && replicas.keys().all(|host| known.is_there(*host))
+                let is_complete = spec.is_replicated() && replicas.len() == spec.replicas as usize;
+                is_complete && !graph.is_halted && replicas.keys().all(|host| known.is_in_sync(*host))
             }
         };
         (!is_settled).then(|| format!("{} has the replicas {replicas:?} and {graph:?}", self.vm_name(vm)))

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::replicas::Known;
-use plasmavmc_types::{AttemptId, CopiesEpoch, PauseCause, VmId};
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_types::{AttemptId, PauseCause, ReplicaEpoch, VmId};
 
 use super::{BLOCKS, Bitmap};
 use crate::breaks::Break;
-use crate::world::host::Run;
-use crate::world::{Event, World};
+use crate::world::host::SimRunState;
+use crate::world::{SimEvent, World};
 
 const REQUEST_INTERVAL_MS: (u64, u64) = (5, 700);
 
@@ -19,7 +19,7 @@ pub(super) struct BlockGraph {
     /// The attached replicas, by site.
     pub links: BTreeMap<usize, Link>,
     /// The blocks that each replica may lack, by its id.
-    pub dirty: BTreeMap<CopiesEpoch, Bitmap>,
+    pub dirty: BTreeMap<ReplicaEpoch, Bitmap>,
     /// The keeper has paused the guest to change the graph.
     pub is_halted: bool,
     pub error: Option<IoError>,
@@ -31,7 +31,7 @@ pub(super) struct BlockGraph {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Link {
     pub key: u64,
-    pub export: CopiesEpoch,
+    pub export: ReplicaEpoch,
     pub disks: Bitmap,
     pub is_broken: bool,
 }
@@ -75,14 +75,14 @@ impl World {
         }
         *self.graph(site, vm) = BlockGraph::default();
         let view = self.store.at(self.sites[site].applied).view.clone();
-        if let Some(known) = Known::of(&view, vm).filter(|_| is_incoming) {
+        if let Some(known) = ReplicaSet::of(&view, vm).filter(|_| is_incoming) {
             self.track_in_sync_replicas(site, &known);
         }
-        self.after(1, Event::GuestIo { site, vm, attempt });
+        self.schedule_in(1, SimEvent::GuestIo { site, vm, attempt });
         self.sites[site].storage.files.contains_key(&vm)
     }
 
-    pub(super) fn track_in_sync_replicas(&mut self, site: usize, known: &Known<'_>) {
+    pub(super) fn track_in_sync_replicas(&mut self, site: usize, known: &ReplicaSet<'_>) {
         let replicas = known.in_set_except(self.sites[site].host);
         self.graph(site, known.vm)
             .dirty
@@ -90,13 +90,16 @@ impl World {
     }
 
     pub fn guest_io(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
-        if self.sites[site].living(vm).is_none_or(|qemu| qemu.attempt != attempt) {
+        if self.sites[site]
+            .live_qemu(vm)
+            .is_none_or(|qemu| qemu.attempt != attempt)
+        {
             return;
         }
-        let interval_ms = self.rng.within(REQUEST_INTERVAL_MS);
-        self.after(interval_ms, Event::GuestIo { site, vm, attempt });
+        let interval_ms = self.rng.in_range(REQUEST_INTERVAL_MS);
+        self.schedule_in(interval_ms, SimEvent::GuestIo { site, vm, attempt });
         // A user or a thaw can resume a guest that the keeper has paused.
-        if !self.sites[site].executes(vm) || self.graph(site, vm).is_halted && !self.rng.percent(30) {
+        if !self.sites[site].is_executing(vm) || self.graph(site, vm).is_halted && !self.rng.percent(30) {
             return;
         }
         self.graph(site, vm).error = None;
@@ -106,7 +109,7 @@ impl World {
             } else {
                 Request::Write {
                     block: self.rng.index(BLOCKS),
-                    value: self.store.number(),
+                    value: self.store.next_id(),
                 }
             };
             self.record_request(site, vm, request);
@@ -153,7 +156,7 @@ impl World {
     }
 
     fn fail_request(&mut self, site: usize, at: usize, vm: VmId, request: Request) {
-        let blames_replicas = self.breaks(Break::ErrorDropsReplica);
+        let blames_replicas = self.has_break(Break::ErrorDropsReplica);
         let graph = self.graph(site, vm);
         graph.request = Some((request, BTreeSet::new()));
         graph.error = Some(if at == site && !blames_replicas {
@@ -168,12 +171,12 @@ impl World {
         if let Some(qemu) = self.sites[site]
             .qemus
             .get_mut(&vm)
-            .filter(|qemu| qemu.run == Run::Running)
+            .filter(|qemu| qemu.run == SimRunState::Running)
         {
-            qemu.run = Run::Paused(PauseCause::IoError);
+            qemu.run = SimRunState::Paused(PauseCause::IoError);
         }
         self.trace_replicas(site, vm, || format!("I/O error on site {at}"));
-        self.look_soon(site, 1);
+        self.schedule_reconcile(site, 1);
     }
 
     /// The response of the export with this key to a probe.
@@ -210,7 +213,7 @@ impl World {
             return self.execute(to, vm, request);
         }
         if let Request::Write { block, value } = request
-            && self.carries(site, to)
+            && self.is_link_up(site, to)
             && let Some(export) = self.sites[to]
                 .storage
                 .exports
@@ -245,7 +248,7 @@ impl World {
 
     /// QEMU flushes its disks before it completes a migration.
     pub fn flush_for_migration(&mut self, site: usize, vm: VmId) -> bool {
-        if self.breaks(Break::MoveWithoutFlush) {
+        if self.has_break(Break::MoveWithoutFlush) {
             return self.drain(site, vm);
         }
         !self.has_local_disks(vm) || self.flush_all(site, vm)

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
-use plasmavmc_core::replicas::{Known, owner, record, replica};
+use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
+use plasmavmc_core::replicas::{ReplicaSet, primary, record, replica};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, revision_of};
-use plasmavmc_types::{CopiesEpoch, HostId, VmId};
+use plasmavmc_types::{HostId, ReplicaEpoch, VmId};
 
 use super::primary::{Primary, Resync};
 use super::storage::{Export, File};
 use crate::breaks::Break;
-use crate::store::{By, Outcome, Reply, Txn};
+use crate::store::{ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 use crate::world::World;
-use crate::world::host::{Qemu, Run};
+use crate::world::host::{SimQemu, SimRunState};
 
 const COMMIT_TIMEOUT_MS: u64 = 3000;
 
@@ -28,7 +28,7 @@ pub enum StartApproval {
 /// A request from the VM's host to open the replica.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OpenRequest {
-    pub export: CopiesEpoch,
+    pub export: ReplicaEpoch,
     pub key: u64,
     pub revision: u64,
 }
@@ -45,7 +45,7 @@ pub(super) enum AfterCommit {
 struct PendingCommit {
     number: u64,
     deadline_ms: u64,
-    outcome: Option<Outcome>,
+    outcome: Option<TxnOutcome>,
     then: AfterCommit,
 }
 
@@ -53,7 +53,7 @@ struct PendingCommit {
 pub struct Keeper {
     pub(super) open_request: Option<OpenRequest>,
     pub(super) primary: Option<Primary>,
-    pub(super) flushed_at: Option<CopiesEpoch>,
+    pub(super) flushed_at: Option<ReplicaEpoch>,
     commit: Option<PendingCommit>,
     is_answered: bool,
     next_step_ms: u64,
@@ -74,7 +74,7 @@ impl World {
     pub fn step_keepers(&mut self, site: usize, life: u64, view: &ClusterView) {
         let host = self.sites[site].host;
         for vm in (1..=self.setup.vms.len() as u64).map(crate::ids::vm) {
-            let Some(server) = self.sites[site].server_of(life) else {
+            let Some(server) = self.sites[site].server_for_run(life) else {
                 return;
             };
             let keeper = server.keepers.remove(&vm);
@@ -100,21 +100,21 @@ impl World {
                     vm,
                 };
                 if step.run() {
-                    let duration_ms = self.rng.within(self.setup.delays.act);
+                    let duration_ms = self.rng.in_range(self.setup.delays.action);
                     keeper.next_step_ms = self.now_ms + duration_ms;
                     self.maybe_interrupt(vm);
                 }
             }
             if keeper.next_step_ms > self.now_ms {
-                self.look_soon(site, keeper.next_step_ms - self.now_ms);
+                self.schedule_reconcile(site, keeper.next_step_ms - self.now_ms);
             }
-            if let Some(server) = self.sites[site].server_of(life) {
+            if let Some(server) = self.sites[site].server_for_run(life) {
                 server.keepers.insert(vm, keeper);
             }
         }
     }
 
-    pub fn keeper_committed(&mut self, site: usize, vm: VmId, number: u64, outcome: Outcome) {
+    pub fn keeper_committed(&mut self, site: usize, vm: VmId, number: u64, outcome: TxnOutcome) {
         let keeper = self.sites[site]
             .server
             .as_mut()
@@ -124,7 +124,7 @@ impl World {
             .filter(|commit| commit.number == number)
         {
             commit.outcome = Some(outcome);
-            self.look_soon(site, 1);
+            self.schedule_reconcile(site, 1);
         }
     }
 
@@ -140,7 +140,7 @@ impl World {
     pub(super) fn trace_replicas(&mut self, site: usize, vm: VmId, text: impl FnOnce() -> String) {
         let host = self.sites[site].name.clone();
         let vm = self.vm_name(vm);
-        self.detail(|| format!("{host}: {vm}: {}", text()));
+        self.log_detail(|| format!("{host}: {vm}: {}", text()));
     }
 }
 
@@ -153,16 +153,16 @@ impl Step<'_> {
         let here = &self.world.sites[self.site];
         let Some(server) = &here.server else { return false };
         let entry = server.entries.get(&self.vm);
-        if entry.is_some_and(|entry| entry.left_alone) {
+        if entry.is_some_and(|entry| entry.adoption_failed) {
             return false;
         }
         let is_starting = entry.is_some_and(|entry| entry.approval == StartApproval::Requested);
-        let attempt = entry.and_then(|entry| entry.has_machine);
+        let attempt = entry.and_then(|entry| entry.machine_attempt);
         let qemu = here
-            .living(self.vm)
+            .live_qemu(self.vm)
             .copied()
             .filter(|qemu| Some(qemu.attempt) == attempt);
-        let known = Known::of(self.view, self.vm);
+        let known = ReplicaSet::of(self.view, self.vm);
         self.keeper
             .primary
             .take_if(|primary| known.is_none() || qemu.is_none_or(|qemu| qemu.attempt != primary.attempt));
@@ -181,11 +181,15 @@ impl Step<'_> {
         if let Some(action) = self.decide_files(&known, qemu.is_some()) {
             return self.change_files(&known, action);
         }
-        if known.owner() != self.host || known.is_deleted() {
+        if known.primary() != self.host || known.is_deleted() {
             return self.refuse();
         }
         match qemu {
-            Some(qemu) if !self.is_claimed(&qemu) || known.is_switching() || qemu.run == Run::Sent => false,
+            Some(qemu)
+                if !self.is_claimed(&qemu) || known.is_switching_over() || qemu.run == SimRunState::PostMigrate =>
+            {
+                false
+            }
             Some(qemu) => self.with_qemu(&known, &qemu),
             None => self.without_qemu(&known, is_starting),
         }
@@ -196,12 +200,12 @@ impl Step<'_> {
         false
     }
 
-    fn is_claimed(&self, qemu: &Qemu) -> bool {
+    fn is_claimed(&self, qemu: &SimQemu) -> bool {
         let status = self.view.vms.get(&self.vm).and_then(|vm| vm.current_status());
         status.is_some_and(|status| status.value.attempt == qemu.attempt)
     }
 
-    fn file_id(&self) -> Option<CopiesEpoch> {
+    fn file_id(&self) -> Option<ReplicaEpoch> {
         self.world.sites[self.site]
             .storage
             .files
@@ -213,7 +217,7 @@ impl Step<'_> {
         self.world.check_change(&change);
         self.break_commit(&mut change);
         let world = &mut *self.world;
-        let number = world.store.number();
+        let number = world.store.next_id();
         let deadline_ms = world.now_ms + COMMIT_TIMEOUT_MS;
         self.keeper.commit = Some(PendingCommit {
             number,
@@ -222,16 +226,16 @@ impl Step<'_> {
             then,
         });
         let is_late = !world.healed && world.rng.percent(world.setup.interrupt_percent * 2);
-        let delay_ms = if is_late { world.rng.within((1000, 9000)) } else { 0 };
-        let txn = Txn::of(change, By::Keeper(self.site), "replicas");
-        world.propose_after(delay_ms, self.site, txn, Reply::Keeper { vm: self.vm, number });
+        let delay_ms = if is_late { world.rng.in_range((1000, 9000)) } else { 0 };
+        let txn = SimTxn::new(change, TxnAuthor::Keeper(self.site), "replicas");
+        world.propose_after(delay_ms, self.site, txn, ReplyTo::Keeper { vm: self.vm, number });
         true
     }
 
     /// A commit has succeeded once the view shows it.
     fn finish_commit(&mut self, commit: PendingCommit) -> bool {
         match commit.outcome {
-            Some(Outcome::Done(revision)) if revision <= self.view.revision => {
+            Some(TxnOutcome::Done(revision)) if revision <= self.view.revision => {
                 self.keeper.is_answered = true;
                 match commit.then {
                     AfterCommit::Nothing => {}
@@ -239,7 +243,7 @@ impl Step<'_> {
                     AfterCommit::Sync(resync) => self.start_resync(resync),
                 }
             }
-            Some(Outcome::Raced) => {}
+            Some(TxnOutcome::Raced) => {}
             _ if self.world.now_ms < commit.deadline_ms => return false,
             _ => self.keeper.is_answered = false,
         }
@@ -247,7 +251,7 @@ impl Step<'_> {
         true
     }
 
-    fn create_record(&mut self, qemu: Option<Qemu>, is_starting: bool) -> bool {
+    fn create_record(&mut self, qemu: Option<SimQemu>, is_starting: bool) -> bool {
         if !qemu.map_or(is_starting, |qemu| self.is_claimed(&qemu) && self.is_steady(&qemu)) {
             return false;
         }
@@ -267,39 +271,39 @@ impl Step<'_> {
             .filter(|request| request.revision <= self.view.revision)
     }
 
-    fn decide_files(&self, known: &Known<'_>, has_qemu: bool) -> Option<replica::Action> {
+    fn decide_files(&self, set: &ReplicaSet<'_>, has_qemu: bool) -> Option<replica::ReplicaAction> {
         let here = &self.world.sites[self.site];
         let requested = self.open_request().map(|request| request.export);
         let exports = here.storage.exports.values().filter(|export| export.vm == self.vm);
         let exports = exports
             .map(|export| export.number)
             .filter(|number| Some(*number) != requested);
-        let checks_stamp = !has_qemu && known.copy(self.host).is_some_and(is_trusted);
-        self.decide_files_with_breaks(replica::Facts {
-            known,
-            me: self.host,
+        let checks_stamp = !has_qemu && set.replica(self.host).is_some_and(is_trusted);
+        self.decide_files_with_breaks(replica::ReplicaInput {
+            set,
+            host: self.host,
             boot: here.boot,
             disk: if checks_stamp {
                 here.storage.disk()
             } else {
-                PoolDisk::Known
+                PoolDiskState::Unchanged
             },
             has_qemu,
             exports: &exports.collect(),
             files: self.file_id().filter(|_| !has_qemu),
-            heard: &known.hosts_alive_since_change(&self.world.heard(self.site)),
+            live_hosts: &set.hosts_alive_since_change(&self.world.heartbeat_ages(self.site)),
         })
     }
 
-    fn change_files(&mut self, known: &Known<'_>, action: replica::Action) -> bool {
+    fn change_files(&mut self, known: &ReplicaSet<'_>, action: replica::ReplicaAction) -> bool {
         let (site, vm) = (self.site, self.vm);
         let request = self.open_request();
         let storage = &mut self.world.sites[site].storage;
         match action {
-            replica::Action::Commit(change) => return self.commit(*change, AfterCommit::Nothing),
-            replica::Action::KillExport(_) => storage.close_exports(vm),
-            replica::Action::PutAside => drop(storage.files.remove(&vm)),
-            replica::Action::Create(id) if request.is_some() => {
+            replica::ReplicaAction::Commit(change) => return self.commit(*change, AfterCommit::Nothing),
+            replica::ReplicaAction::KillExport(_) => storage.close_exports(vm),
+            replica::ReplicaAction::Quarantine => drop(storage.files.remove(&vm)),
+            replica::ReplicaAction::Create(id) if request.is_some() => {
                 storage.files.insert(
                     vm,
                     File {
@@ -308,11 +312,11 @@ impl Step<'_> {
                     },
                 );
             }
-            replica::Action::Delete => {
+            replica::ReplicaAction::Delete => {
                 self.world.check_deletion(site, known);
                 self.world.sites[site].storage.files.remove(&vm);
             }
-            replica::Action::Export(number) => {
+            replica::ReplicaAction::Export(number) => {
                 let Some(request) = request.filter(|request| request.export == number) else {
                     return self.refuse();
                 };
@@ -332,7 +336,7 @@ impl Step<'_> {
                 );
                 self.keeper.open_request = None;
             }
-            replica::Action::Create(_) | replica::Action::WaitForQemu => return self.refuse(),
+            replica::ReplicaAction::Create(_) | replica::ReplicaAction::WaitForQemu => return self.refuse(),
         }
         self.world.trace_replicas(site, vm, || format!("{action:?}"));
         true
@@ -340,31 +344,31 @@ impl Step<'_> {
 
     pub fn decide(
         &self,
-        known: &Known<'_>,
-        qemu: Option<&owner::Qemu>,
-        unfit: &BTreeSet<HostId>,
-    ) -> Option<owner::Action> {
-        owner::step(&owner::Facts {
-            known,
-            me: self.host,
+        set: &ReplicaSet<'_>,
+        qemu: Option<&primary::PrimaryQemu>,
+        failed_hosts: &BTreeSet<HostId>,
+    ) -> Option<primary::PrimaryAction> {
+        primary::step(&primary::PrimaryInput {
+            set,
+            host: self.host,
             boot: self.world.sites[self.site].boot,
-            has_disks: qemu.is_some() || self.file_id() == known.copy(self.host).map(|replica| replica.id),
-            is_answered: self.keeper.is_answered || self.world.breaks(Break::NotCountedUp),
+            has_disks: qemu.is_some() || self.file_id() == set.replica(self.host).map(|replica| replica.id),
+            is_commit_resolved: self.keeper.is_answered || self.world.has_break(Break::NotCountedUp),
             flushed_at: self.keeper.flushed_at,
-            nobody_there_ms: known.nobody_there_ms(&self.world.heard(self.site)),
+            unavailable_ms: set.unavailable_ms(&self.world.heartbeat_ages(self.site)),
             now_ms: self.world.wall_ms(self.site),
-            unfit,
+            failed_hosts,
             qemu,
         })
     }
 
-    fn without_qemu(&mut self, known: &Known<'_>, is_starting: bool) -> bool {
+    fn without_qemu(&mut self, known: &ReplicaSet<'_>, is_starting: bool) -> bool {
         if let Some(change) = record::remove(known) {
             return self.commit(change, AfterCommit::Start);
         }
         match self.decide(known, None, &BTreeSet::new()) {
-            Some(owner::Action::Commit(change)) => self.commit(*change, AfterCommit::Nothing),
-            Some(owner::Action::Start(change)) if is_starting => self.commit(*change, AfterCommit::Start),
+            Some(primary::PrimaryAction::Commit(change)) => self.commit(*change, AfterCommit::Nothing),
+            Some(primary::PrimaryAction::Start(change)) if is_starting => self.commit(*change, AfterCommit::Start),
             _ => self.refuse(),
         }
     }

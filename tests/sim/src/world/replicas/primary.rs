@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::replicas::owner::{Action, Guest, JoinStep};
-use plasmavmc_core::replicas::{Known, owner, record};
-use plasmavmc_types::{AttemptId, CopiesEpoch, CopyState, Exit, HaPolicy, HostId, PauseCause};
+use plasmavmc_core::replicas::primary::{GuestRunState, PrimaryAction, ResyncPhase};
+use plasmavmc_core::replicas::{ReplicaSet, primary, record};
+use plasmavmc_types::{AttemptId, HaPolicy, HostId, PauseCause, QemuExit, ReplicaEpoch, ReplicaState};
 
 use super::io::{BlockGraph, IoError, Link, Request, Response};
 use super::keeper::{AfterCommit, OpenRequest, Step};
 use super::{ALL_DISKS, BLOCKS, FIRST_DISK};
 use crate::breaks::Break;
-use crate::world::host::{Qemu, Run};
+use crate::world::host::{SimQemu, SimRunState};
 
 const REPLICA_TIMEOUT_MS: u64 = 2000;
 const RETRY_INTERVAL_MS: u64 = 1200;
@@ -33,8 +33,8 @@ pub(super) struct Primary {
 /// A replica on its way into the block graph.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Resync {
-    join: owner::Join,
-    id: CopiesEpoch,
+    join: primary::Resync,
+    id: ReplicaEpoch,
     key: u64,
     is_full: bool,
     deadline_ms: u64,
@@ -48,11 +48,15 @@ impl Step<'_> {
     }
 
     /// Whether the guest can be paused for a change.
-    pub fn is_steady(&self, qemu: &Qemu) -> bool {
-        matches!(qemu.run, Run::Running | Run::Paused(PauseCause::Asked)) && !qemu.stopped && !qemu.freeze_mark
+    pub fn is_steady(&self, qemu: &SimQemu) -> bool {
+        matches!(
+            qemu.run,
+            SimRunState::Running | SimRunState::Paused(PauseCause::Requested)
+        ) && !qemu.stopped
+            && !qemu.freeze_mark
     }
 
-    pub fn with_qemu(&mut self, known: &Known<'_>, qemu: &Qemu) -> bool {
+    pub fn with_qemu(&mut self, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
         let mut primary = match self.keeper.primary.take() {
             Some(primary) => primary,
             None if qemu.stopped => return false,
@@ -67,14 +71,14 @@ impl Step<'_> {
     }
 
     /// Reads the block graph of a QEMU that was just started, or that an earlier server has left.
-    fn adopt(&mut self, known: &Known<'_>, qemu: &Qemu) -> Primary {
+    fn adopt(&mut self, known: &ReplicaSet<'_>, qemu: &SimQemu) -> Primary {
         let now_ms = self.world.now_ms;
         let links = self.graph().links.clone();
         let host_of = |site: &usize| self.world.sites[*site].host;
         let is_torn = links.iter().any(|(site, link)| {
             link.disks != ALL_DISKS
                 || known
-                    .copy(host_of(site))
+                    .replica(host_of(site))
                     .is_none_or(|replica| replica.export != link.export)
         });
         let members = links
@@ -82,7 +86,7 @@ impl Step<'_> {
             .filter(|_| !is_torn)
             .map(|site| (host_of(site), Some(now_ms)))
             .collect();
-        if !known.copies.value.live {
+        if !known.replicas.value.live {
             self.world.track_in_sync_replicas(self.site, known);
         }
         Primary {
@@ -99,82 +103,84 @@ impl Step<'_> {
 
     /// Probes an attached replica, and cuts its connection if it is lost. Returns whether it is healthy.
     fn watch(&mut self, host: HostId, last_response_ms: &mut u64) -> bool {
-        let to = self.world.site_of(host);
+        let to = self.world.site_index(host);
         let Some(mut link) = self.graph().links.get(&to).copied() else {
             return false;
         };
         match self.world.probe(self.site, to, link.key) {
-            _ if self.world.breaks(Break::NoProbes) => {}
+            _ if self.world.has_break(Break::NoProbes) => {}
             Response::Ok => *last_response_ms = self.world.now_ms,
             Response::Error => link.is_broken = true,
             Response::None => link.is_broken |= self.world.now_ms > *last_response_ms + REPLICA_TIMEOUT_MS,
         }
         self.graph().links.insert(to, link);
-        if link.is_broken && self.world.breaks(Break::QemuFirstOut) {
+        if link.is_broken && self.world.has_break(Break::QemuFirstOut) {
             self.graph().links.remove(&to);
         }
         !link.is_broken
     }
 
-    fn observe(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> owner::Qemu {
+    fn observe(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> primary::PrimaryQemu {
         let mut replicas = BTreeMap::new();
-        if self.world.breaks(Break::StartKeepsSet) {
-            let healthy = owner::Replica {
-                is_whole: true,
-                is_well: true,
+        if self.world.has_break(Break::StartKeepsSet) {
+            let healthy = primary::AttachedReplica {
+                has_all_disks: true,
+                is_healthy: true,
             };
             replicas.extend(known.in_set_except(self.host).map(|(host, _)| (host, healthy)));
         }
         for (host, last_response_ms) in &mut primary.members {
-            let is_well = last_response_ms.as_mut().is_some_and(|last| self.watch(*host, last));
+            let is_healthy = last_response_ms.as_mut().is_some_and(|last| self.watch(*host, last));
             replicas.insert(
                 *host,
-                owner::Replica {
-                    is_whole: last_response_ms.is_some(),
-                    is_well,
+                primary::AttachedReplica {
+                    has_all_disks: last_response_ms.is_some(),
+                    is_healthy,
                 },
             );
         }
-        let is_stalled = qemu.run == Run::Paused(PauseCause::IoError);
+        let is_stalled = qemu.run == SimRunState::Paused(PauseCause::IoError);
         let has_failed_disk = is_stalled && self.graph().error == Some(IoError::LocalDisk);
         let retries =
             is_stalled && !has_failed_disk && primary.retry_io_at_ms.is_some_and(|at| at <= self.world.now_ms);
         let guest = match qemu.run {
-            Run::Shutdown => Guest::Off,
-            _ if retries || primary.is_torn || self.graph().is_halted => Guest::Stopped,
-            _ => Guest::Running,
+            SimRunState::Shutdown => GuestRunState::Off,
+            _ if retries || primary.is_torn || self.graph().is_halted => GuestRunState::Paused,
+            _ => GuestRunState::Running,
         };
         let server = self.world.sites[self.site].server.as_ref();
         let has_lease =
             server.is_some_and(|server| server.contact.rights.lease_left_ms(self.world.local_ms(self.site)) > 0);
-        owner::Qemu {
+        primary::PrimaryQemu {
             guest,
             is_frozen: (qemu.stopped || qemu.freeze_mark) && !has_lease,
             has_failed_disk: has_failed_disk && known.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
             replicas,
-            join: primary.resync.map(|resync| resync.join),
+            resync: primary.resync.map(|resync| resync.join),
         }
     }
 
-    fn act(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> bool {
+    fn act(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
         let observed = self.observe(primary, known, qemu);
         primary
             .backoff_until_ms
             .retain(|_, until_ms| *until_ms > self.world.now_ms);
         let is_unfit = |host: &HostId| !self.is_steady(qemu) || primary.backoff_until_ms.contains_key(host);
-        let unfit: BTreeSet<HostId> = known.copies.value.copies.keys().copied().filter(is_unfit).collect();
+        let unfit: BTreeSet<HostId> = known.replicas.value.replicas.keys().copied().filter(is_unfit).collect();
         let Some(action) = self.decide(known, Some(&observed), &unfit) else {
             return !observed.is_frozen && self.maintain(primary, known, qemu);
         };
         match action {
-            Action::Commit(change) | Action::Start(change) => return self.commit(*change, AfterCommit::Nothing),
-            Action::Copy {
+            PrimaryAction::Commit(change) | PrimaryAction::Start(change) => {
+                return self.commit(*change, AfterCommit::Nothing);
+            }
+            PrimaryAction::StartResync {
                 commit,
                 to,
                 export,
                 full,
             } => {
-                let target = self.world.site_of(to);
+                let target = self.world.site_index(to);
                 if !self.world.sites[target].is_up() || !self.world.connected(self.site, target) {
                     primary
                         .backoff_until_ms
@@ -184,12 +190,12 @@ impl Step<'_> {
                 let resync = self.new_resync(known, to, export, full);
                 return self.commit(*commit, AfterCommit::Sync(resync));
             }
-            Action::Kill => self.world.kill_qemu(self.site, self.vm, Exit::Killed),
+            PrimaryAction::Kill => self.world.kill_qemu(self.site, self.vm, QemuExit::Killed),
             _ if qemu.stopped => self.tear(primary),
-            Action::Attach(host) => {
+            PrimaryAction::Attach(host) => {
                 let export = known
-                    .copy(host)
-                    .map_or(known.copies.value.epoch, |replica| replica.export);
+                    .replica(host)
+                    .map_or(known.replicas.value.epoch, |replica| replica.export);
                 let resync = Resync {
                     is_attaching: true,
                     ..self.new_resync(known, host, export, false)
@@ -197,53 +203,54 @@ impl Step<'_> {
                 primary.members.insert(host, None);
                 primary.resync = Some(self.request_export(resync));
             }
-            Action::Finish(host) => {
+            PrimaryAction::FinishResync(host) => {
                 primary.members.insert(host, None);
                 primary.resync = primary.resync.map(|resync| Resync {
                     is_attaching: true,
                     ..resync
                 });
             }
-            Action::Flush(host) => self.flush_joined(primary, known, host),
-            Action::Detach(_) => self.detach(primary, known),
-            Action::Continue => self.resume(primary, known),
-            Action::Quit if primary.has_quit => return false,
-            Action::Quit => {
+            PrimaryAction::Flush(host) => self.flush_joined(primary, known, host),
+            PrimaryAction::Detach(_) => self.detach(primary, known),
+            PrimaryAction::Continue => self.resume(primary, known),
+            PrimaryAction::Quit if primary.has_quit => return false,
+            PrimaryAction::Quit => {
                 primary.has_quit = true;
-                let is_flushed = self.world.breaks(Break::QuitWithoutFlush) || self.flush(known);
-                self.keeper.flushed_at = is_flushed.then_some(known.copies.value.epoch);
+                let is_flushed = self.world.has_break(Break::QuitWithoutFlush) || self.flush(known);
+                self.keeper.flushed_at = is_flushed.then_some(known.replicas.value.epoch);
             }
         }
         self.world.trace_replicas(self.site, self.vm, || format!("{action:?}"));
         true
     }
 
-    fn maintain(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> bool {
-        if known.copies.value.moving.is_some() {
+    fn maintain(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
+        if known.replicas.value.moving.is_some() {
             return false;
         }
         let migrate = known.ready_to_migrate().filter(|_| primary.resync.is_none());
         if let Some(change) = migrate.or_else(|| record::remove(known).filter(|_| primary.members.is_empty())) {
             return self.commit(change, AfterCommit::Nothing);
         }
-        if primary.flush_at_ms <= self.world.now_ms && !qemu.stopped && !self.world.breaks(Break::NoProbes) {
+        if primary.flush_at_ms <= self.world.now_ms && !qemu.stopped && !self.world.has_break(Break::NoProbes) {
             primary.flush_at_ms = self.world.now_ms + FLUSH_INTERVAL_MS;
             self.flush(known);
         }
         false
     }
 
-    fn new_resync(&mut self, known: &Known<'_>, to: HostId, export: CopiesEpoch, is_full: bool) -> Resync {
-        let replica = known.copy(to);
-        let ignores_reboot = self.world.breaks(Break::NotedAnyBoot) && replica.is_some_and(|replica| !replica.full);
+    fn new_resync(&mut self, known: &ReplicaSet<'_>, to: HostId, export: ReplicaEpoch, is_full: bool) -> Resync {
+        let replica = known.replica(to);
+        let ignores_reboot =
+            self.world.has_break(Break::NotedAnyBoot) && replica.is_some_and(|replica| !replica.needs_full_sync);
         Resync {
-            join: owner::Join {
+            join: primary::Resync {
                 to,
                 export,
-                step: JoinStep::Copying,
+                step: ResyncPhase::Copying,
             },
             id: replica.map_or(export, |replica| replica.id),
-            key: self.world.store.number(),
+            key: self.world.store.next_id(),
             is_full: is_full && !ignores_reboot,
             deadline_ms: 0,
             is_attaching: false,
@@ -253,7 +260,7 @@ impl Step<'_> {
     pub fn start_resync(&mut self, resync: Resync) {
         if resync.is_full {
             self.graph().dirty.insert(resync.id, ALL_DISKS);
-        } else if self.world.breaks(Break::NotedAnyQemu) {
+        } else if self.world.has_break(Break::NotedAnyQemu) {
             self.graph().dirty.entry(resync.id).or_default();
         }
         let resync = self.request_export(resync);
@@ -263,8 +270,8 @@ impl Step<'_> {
     }
 
     fn request_export(&mut self, resync: Resync) -> Resync {
-        let to = self.world.site_of(resync.join.to);
-        if self.world.carries(self.site, to)
+        let to = self.world.site_index(resync.join.to);
+        if self.world.is_link_up(self.site, to)
             && let Some(server) = &mut self.world.sites[to].server
         {
             let request = OpenRequest {
@@ -273,7 +280,7 @@ impl Step<'_> {
                 revision: self.view.revision,
             };
             server.keepers.entry(self.vm).or_default().open_request = Some(request);
-            self.world.look_soon(to, 1);
+            self.world.schedule_reconcile(to, 1);
         }
         Resync {
             deadline_ms: self.world.now_ms + REPLICA_TIMEOUT_MS,
@@ -282,12 +289,12 @@ impl Step<'_> {
     }
 
     /// Copies one block in the background, or ends a resync that has failed or is obsolete.
-    fn advance_resync(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> bool {
+    fn advance_resync(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
         primary.resync.take_if(|resync| !resync.join.is_current(known));
         let Some(resync) = primary
             .resync
             .as_mut()
-            .filter(|resync| resync.join.step == JoinStep::Copying)
+            .filter(|resync| resync.join.step == ResyncPhase::Copying)
         else {
             return false;
         };
@@ -296,7 +303,7 @@ impl Step<'_> {
         } else {
             self.copy_blocks(resync, 1)
         } {
-            Some(0 | 1) => resync.join.step = JoinStep::Nearly,
+            Some(0 | 1) => resync.join.step = ResyncPhase::Converged,
             Some(_) => resync.deadline_ms = self.world.now_ms + REPLICA_TIMEOUT_MS,
             None if self.world.now_ms < resync.deadline_ms => return false,
             None => self.abort_resync(primary),
@@ -315,7 +322,7 @@ impl Step<'_> {
     /// Copies up to `limit` dirty blocks. Returns how many remain, or `None` after a failure.
     fn copy_blocks(&mut self, resync: &Resync, limit: usize) -> Option<u32> {
         let (site, vm) = (self.site, self.vm);
-        let to = self.world.site_of(resync.join.to);
+        let to = self.world.site_index(resync.join.to);
         let storage = &self.world.sites[site].storage;
         let source = *storage.files.get(&vm)?;
         if storage.is_failing || self.world.probe(site, to, resync.key) != Response::Ok {
@@ -338,8 +345,8 @@ impl Step<'_> {
     }
 
     /// Pauses the guest, copies the rest, and adds the replica to one disk per call.
-    fn attach(&mut self, primary: &mut Primary, mut resync: Resync, qemu: &Qemu) -> bool {
-        let to = self.world.site_of(resync.join.to);
+    fn attach(&mut self, primary: &mut Primary, mut resync: Resync, qemu: &SimQemu) -> bool {
+        let to = self.world.site_index(resync.join.to);
         let is_second_disk = self.graph().links.get(&to).is_some_and(|link| link.key == resync.key);
         if self.world.probe(self.site, to, resync.key) != Response::Ok && self.world.now_ms < resync.deadline_ms {
             return false;
@@ -350,13 +357,13 @@ impl Step<'_> {
             disks: FIRST_DISK,
             is_broken: false,
         };
-        let succeeds = if qemu.stopped || self.world.fails() {
-            is_second_disk && self.world.breaks(Break::OneDisk)
+        let succeeds = if qemu.stopped || self.world.should_fail() {
+            is_second_disk && self.world.has_break(Break::OneDisk)
         } else if is_second_disk {
             link.disks = ALL_DISKS;
-            self.graph().dirty.get(&resync.id) == Some(&0) || self.world.breaks(Break::GateOpen)
+            self.graph().dirty.get(&resync.id) == Some(&0) || self.world.has_break(Break::GateOpen)
         } else {
-            self.graph().is_halted |= qemu.run == Run::Running;
+            self.graph().is_halted |= qemu.run == SimRunState::Running;
             self.world.drain(self.site, self.vm) && self.copy_blocks(&resync, BLOCKS).is_some()
         };
         if !succeeds {
@@ -367,7 +374,7 @@ impl Step<'_> {
         if is_second_disk {
             primary.members.insert(resync.join.to, Some(self.world.now_ms));
             resync.is_attaching = false;
-            resync.join.step = JoinStep::Written;
+            resync.join.step = ResyncPhase::Mirroring;
             primary.resync = Some(resync);
             if let Some(file) = self.world.sites[to].storage.files.get_mut(&self.vm) {
                 file.is_inconsistent = false;
@@ -383,10 +390,10 @@ impl Step<'_> {
     }
 
     /// Flushes all members. Only this clears the dirty bitmap of an attached replica.
-    fn flush(&mut self, known: &Known<'_>) -> bool {
+    fn flush(&mut self, known: &ReplicaSet<'_>) -> bool {
         let is_flushed = self.world.flush_all(self.site, self.vm);
-        for (host, replica) in known.copies.value.copies.iter().filter(|_| is_flushed) {
-            let site = self.world.site_of(*host);
+        for (host, replica) in known.replicas.value.replicas.iter().filter(|_| is_flushed) {
+            let site = self.world.site_index(*host);
             if self
                 .graph()
                 .links
@@ -399,38 +406,44 @@ impl Step<'_> {
         is_flushed
     }
 
-    fn flush_joined(&mut self, primary: &mut Primary, known: &Known<'_>, host: HostId) {
-        let reboots = !self.world.sites[self.world.site_of(host)].powered;
-        let is_skipped = self.world.breaks(Break::NoFlush) || reboots && self.world.breaks(Break::FlushAnyBoot);
+    fn flush_joined(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, host: HostId) {
+        let reboots = !self.world.sites[self.world.site_index(host)].powered;
+        let is_skipped = self.world.has_break(Break::NoFlush) || reboots && self.world.has_break(Break::FlushAnyBoot);
         match &mut primary.resync {
-            Some(resync) if is_skipped || self.flush(known) => resync.join.step = JoinStep::Flushed,
+            Some(resync) if is_skipped || self.flush(known) => resync.join.step = ResyncPhase::Flushed,
             _ => self.tear(primary),
         }
     }
 
     /// Takes all replicas out of the graph that the record does not list as in sync.
-    fn detach(&mut self, primary: &mut Primary, known: &Known<'_>) {
+    fn detach(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>) {
         self.abort_resync(primary);
-        primary
+        primary.members.retain(|host, _| {
+            known
+                .replica(*host)
+                .is_some_and(|replica| replica.state == ReplicaState::InSync)
+        });
+        let staying: Vec<usize> = primary
             .members
-            .retain(|host, _| known.copy(*host).is_some_and(|replica| replica.state == CopyState::In));
-        let staying: Vec<usize> = primary.members.keys().map(|host| self.world.site_of(*host)).collect();
+            .keys()
+            .map(|host| self.world.site_index(*host))
+            .collect();
         self.graph().links.retain(|site, _| staying.contains(site));
         self.graph().is_halted = true;
         primary.is_torn = false;
         primary.retry_io_at_ms = Some(self.world.now_ms);
     }
 
-    fn resume(&mut self, primary: &mut Primary, known: &Known<'_>) {
+    fn resume(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>) {
         if primary.is_torn {
             self.detach(primary, known);
         }
         self.graph().is_halted = false;
         self.graph().error = None;
         if let Some(qemu) = self.world.sites[self.site].qemus.get_mut(&self.vm)
-            && qemu.run == Run::Paused(PauseCause::IoError)
+            && qemu.run == SimRunState::Paused(PauseCause::IoError)
         {
-            qemu.run = Run::Running;
+            qemu.run = SimRunState::Running;
         }
         let has_replicas = !primary.members.is_empty() || primary.resync.is_some();
         primary.retry_io_at_ms = has_replicas.then_some(self.world.now_ms + RETRY_INTERVAL_MS);

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
+use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{CopiesEpoch, VmId};
+use plasmavmc_types::{ReplicaEpoch, VmId};
 
 use super::BLOCKS;
 use super::io::BlockGraph;
 use crate::breaks::Break;
-use crate::world::outside::Outside;
-use crate::world::{Event, World};
+use crate::world::external::ExternalEvent;
+use crate::world::{SimEvent, World};
 
 /// The disks of one VM on one host. Each write has a value of its own.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct File {
-    pub id: CopiesEpoch,
+    pub id: ReplicaEpoch,
     pub cached: [u64; BLOCKS],
     /// What survives a power failure.
     pub durable: [u64; BLOCKS],
@@ -26,7 +26,7 @@ pub(super) struct File {
 }
 
 impl File {
-    pub fn empty(id: CopiesEpoch) -> Self {
+    pub fn empty(id: ReplicaEpoch) -> Self {
         Self {
             id,
             cached: [0; BLOCKS],
@@ -41,7 +41,7 @@ impl File {
 #[derive(Debug, Clone)]
 pub(super) struct Export {
     pub vm: VmId,
-    pub number: CopiesEpoch,
+    pub number: ReplicaEpoch,
     pub is_stalled: bool,
     /// The block and value of a write that arrived during the stall.
     pub queued: Option<(usize, u64)>,
@@ -63,8 +63,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    pub(super) fn disk(&self) -> PoolDisk {
-        PoolDisk::of(self.stamp, self.stored_stamp)
+    pub(super) fn disk(&self) -> PoolDiskState {
+        PoolDiskState::of(self.stamp, self.stored_stamp)
     }
 
     fn raise_stamp(&mut self) {
@@ -73,7 +73,7 @@ impl Storage {
     }
 
     pub fn create_disks(&mut self, vm: VmId) {
-        self.files.entry(vm).or_insert(File::empty(CopiesEpoch::from_raw(0)));
+        self.files.entry(vm).or_insert(File::empty(ReplicaEpoch::from_raw(0)));
     }
 
     pub fn close_exports(&mut self, vm: VmId) {
@@ -138,7 +138,7 @@ impl World {
                 }
             }
             // The daemon detects only backups that are older than its last stamp.
-            StorageFault::BackUpPool if is_on && storage.disk() == PoolDisk::Known => {
+            StorageFault::BackUpPool if is_on && storage.disk() == PoolDiskState::Unchanged => {
                 let mut files = storage.files.clone();
                 files.values_mut().for_each(|file| file.cached = file.durable);
                 storage.backup = Some((storage.stamp, files));
@@ -154,7 +154,7 @@ impl World {
 
     /// After a power failure, any subset of the unflushed writes is on the disk.
     pub fn lose_page_cache(&mut self, site: usize) {
-        if !self.breaks(Break::Reconnect) {
+        if !self.has_break(Break::Reconnect) {
             self.sites[site].storage.exports.clear();
         }
         for file in self.sites[site].storage.files.values_mut() {
@@ -171,8 +171,8 @@ impl World {
         let mut replicas = view
             .vms
             .values()
-            .filter_map(|vm| vm.copies.as_ref()?.value.copies.get(&here.host));
-        let is_allowed = here.storage.disk() == PoolDisk::Known || !replicas.any(is_trusted);
+            .filter_map(|vm| vm.replicas.as_ref()?.value.replicas.get(&here.host));
+        let is_allowed = here.storage.disk() == PoolDiskState::Unchanged || !replicas.any(is_trusted);
         if is_allowed {
             here.storage.raise_stamp();
         }
@@ -187,17 +187,17 @@ impl World {
         let hosts = self.sites.iter().filter(|site| site.storage.files.contains_key(&vm));
         let hosts: Vec<usize> = hosts.map(|site| site.index).collect();
         let Some(&site) = self.rng.pick(&hosts) else { return };
-        let repair = Outside::Storage(site, StorageFault::Repair);
+        let repair = ExternalEvent::Storage(site, StorageFault::Repair);
         let (fault, repair) = match self.rng.below(6) {
-            0 | 1 => (Outside::PowerOff(site), Outside::PowerOn(site, 500)),
-            2 => (Outside::KillServer(site), Outside::StartServer(site)),
-            3 => (Outside::Cut(site), Outside::Join(site)),
-            4 => (Outside::Storage(site, StorageFault::StallExports), repair),
-            _ => (Outside::Storage(site, StorageFault::KillExports), repair),
+            0 | 1 => (ExternalEvent::PowerOff(site), ExternalEvent::PowerOn(site, 500)),
+            2 => (ExternalEvent::KillServer(site), ExternalEvent::StartServer(site)),
+            3 => (ExternalEvent::Isolate(site), ExternalEvent::Reconnect(site)),
+            4 => (ExternalEvent::Storage(site, StorageFault::StallExports), repair),
+            _ => (ExternalEvent::Storage(site, StorageFault::KillExports), repair),
         };
-        let delay_ms = self.rng.within((0, 60));
-        let duration_ms = self.rng.within((100, 9000));
-        self.after(delay_ms, Event::Outside(fault));
-        self.after(delay_ms + duration_ms, Event::Outside(repair));
+        let delay_ms = self.rng.in_range((0, 60));
+        let duration_ms = self.rng.in_range((100, 9000));
+        self.schedule_in(delay_ms, SimEvent::External(fault));
+        self.schedule_in(delay_ms + duration_ms, SimEvent::External(repair));
     }
 }

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use plasmavmc_identity::connects_to;
+use plasmavmc_identity::pinned_client_config;
 use plasmavmc_proto::api::Role;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_tests::failover::{leased_on, movable};
-use plasmavmc_tests::lab::cluster::access::{Person, invite};
-use plasmavmc_tests::lab::cluster::{HostedCluster, micro};
+use plasmavmc_tests::lab::cluster::access::{RemoteUser, invite};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro};
 use plasmavmc_tests::snapshots::script;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncWriteExt, sink};
@@ -24,13 +24,16 @@ use crate::cluster::failover::on_hosts;
 use crate::cluster::{BOOT, SOON};
 
 const LASTS: Duration = Duration::from_secs(60);
-const MOST_GROWTH_KB: u64 = 30 << 10;
+const MAX_GROWTH_KB: u64 = 30 << 10;
 /// The last byte of the attacker's addresses.
 const SOURCES: std::ops::Range<u8> = 100..108;
 const CONNECTIONS: usize = 6000;
 
 /// Watches the first host during an attack, which begins when `attack` is called.
-async fn withstands<F: Future<Output = Result<()>>>(cluster: &HostedCluster, attack: impl FnOnce() -> F) -> Result<()> {
+async fn withstands<F: Future<Output = Result<()>>>(
+    cluster: &NamespaceCluster,
+    attack: impl FnOnce() -> F,
+) -> Result<()> {
     let client = cluster.client(0)?;
     let leased = leased_on(cluster, 0, movable("bystander")).await?;
     let invitation = invite(&client, "alice", Role::Viewer, None).await?;
@@ -44,7 +47,11 @@ async fn withstands<F: Future<Output = Result<()>>>(cluster: &HostedCluster, att
             slowest[0] = slowest[0].max(asked.elapsed());
             // A new connection each time.
             let asked = Instant::now();
-            tokio::time::timeout(SOON, Person::at(&cluster.api(0), &invitation)?.is()).await??;
+            tokio::time::timeout(
+                SOON,
+                RemoteUser::with_server(&cluster.api_address(0), &invitation)?.who_am_i(),
+            )
+            .await??;
             slowest[1] = slowest[1].max(asked.elapsed());
         }
         Ok(slowest)
@@ -59,7 +66,7 @@ async fn withstands<F: Future<Output = Result<()>>>(cluster: &HostedCluster, att
     };
     let ((), [root, user], grown_kb) = tokio::try_join!(attack(), asks, measures)?;
     println!("the server grew by {grown_kb} KiB; root waited for {root:.1?} at most, and a user for {user:.1?}");
-    ensure!(grown_kb <= MOST_GROWTH_KB, "the server grew by {grown_kb} KiB");
+    ensure!(grown_kb <= MAX_GROWTH_KB, "the server grew by {grown_kb} KiB");
     let after = client.get(&leased.id).await?;
     ensure!(after.state() == State::Running && after.pid == leased.pid, "{after:?}");
     let events = script(cluster, 0, "plasmavmc events --vm bystander").await?;
@@ -210,16 +217,16 @@ mod slow {
             for last in SOURCES {
                 let address = format!("10.77.0.{last}/24");
                 cluster
-                    .runs(2, Path::new("ip"), &["address", "add", &address, "dev", "eth0"], SOON)
+                    .run_program(2, Path::new("ip"), &["address", "add", &address, "dev", "eth0"], SOON)
                     .await?;
             }
             let authority = invite(&cluster.client(0)?, "bob", Role::Viewer, None).await?.authority;
-            let tls = TlsConnector::from(connects_to(authority)?);
-            let ports = [cluster.api(0).parse()?, cluster.member(0).parse()?];
+            let tls = TlsConnector::from(pinned_client_config(authority)?);
+            let ports = [cluster.api_address(0).parse()?, cluster.member_address(0).parse()?];
             let attacker = Arc::clone(&cluster);
             let floods = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                let made = attacker.lab()[2].on_network(|| runtime.block_on(flood(ports, tls)))?;
+                let made = attacker.lab()[2].run_in_netns(|| runtime.block_on(flood(ports, tls)))?;
                 println!("the stranger made {made} connections");
                 ensure!(made > CONNECTIONS as u64, "only {made} connections were made");
                 Ok(())

@@ -4,8 +4,8 @@ mod slow {
     use std::process::{Child, Command};
 
     use anyhow::{Context, Result, ensure};
-    use plasmavmc_tests::lab::cluster::{HostedCluster, until};
-    use plasmavmc_tests::lab::hosts::DiskPlan;
+    use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
+    use plasmavmc_tests::lab::hosts::HostDiskKind;
     use plasmavmc_tests::snapshots::script;
 
     use crate::cluster::SOON;
@@ -34,7 +34,7 @@ mod slow {
             image) qemu-img create -q -f qcow2 $POOL/$vm 8M; disk=from=default:$vm ;;
             *) disk=format=qcow2 ;;
             esac
-            new $vm --host $HERE --copies 1 --disk name=d,pool=default,size=8M,$disk; plasmavmc vm stop $vm --force
+            new $vm --host $HERE --replicas 1 --disk name=d,pool=default,size=8M,$disk; plasmavmc vm stop $vm --force
             volume=$(ls $POOL/$vm-d.*)
             if [[ $kind != raw ]]; then
                 for snapshot in one two three; do plasmavmc vm snapshot create $vm $snapshot; done
@@ -60,7 +60,7 @@ mod slow {
 
     const RUNNING: &str = r#"
     for header in data-file backing-file; do
-        new plug --host $HERE --copies 1 --disk name=d,pool=default,size=8M; plasmavmc vm stop plug --force
+        new plug --host $HERE --replicas 1 --disk name=d,pool=default,size=8M; plasmavmc vm stop plug --force
         plasmavmc vm update plug --remove d; plasmavmc vm start plug; plant $header $POOL/plug-d.*
         says 'adding disk d failed' plasmavmc vm update plug --disk name=d,pool=default,volume=plug-d,size=8M
         plasmavmc vm delete plug --force --yes
@@ -70,7 +70,7 @@ mod slow {
         plasmavmc vm delete moves --force --yes
 
         # The replica is on this host, and is compared and opened again at the next start.
-        new copied --prefer-host $OTHER --copies 2 --disk name=d,pool=default,size=8M
+        new copied --prefer-host $OTHER --replicas 2 --disk name=d,pool=default,size=8M
         soon says 'replicas +protected' plasmavmc vm get copied; soon test -e $POOL/copied-d.*
         plasmavmc vm stop copied --force
         plant $header $POOL/copied-d.*
@@ -88,8 +88,8 @@ mod slow {
         }
     }
 
-    async fn watch(cluster: &HostedCluster, log: &std::path::Path) -> Result<Witness> {
-        let programs = |host| ["plasmavmc-server", "plasmavmc-guard"].map(|name| cluster.programs_of(host, name));
+    async fn watch(cluster: &NamespaceCluster, log: &std::path::Path) -> Result<Witness> {
+        let programs = |host| ["plasmavmc-server", "plasmavmc-guard"].map(|name| cluster.program_pids(host, name));
         let hosts = cluster.lab().hosts().len();
         let pids = until("one server and one guard on each host", SOON, async || {
             let pids: Vec<u32> = (0..hosts).flat_map(programs).flatten().collect();
@@ -121,11 +121,11 @@ mod slow {
 
     fn check(hosts: usize, steps: &'static str) {
         with(
-            HostedCluster::build_with_pool(hosts, DiskPlan::Directory),
+            NamespaceCluster::build_with_pool(hosts, HostDiskKind::Directory),
             async |cluster| {
                 match hosts {
                     1 => cluster.until_heartbeats(0, 0).await?,
-                    _ => cluster.until_shared().await?,
+                    _ => cluster.until_pool_shared().await?,
                 }
                 let log = cluster.lab().directory().join("strace.log");
                 let witness = watch(cluster, &log).await?;

@@ -6,15 +6,19 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use chainfire::proto::raft_client::RaftClient;
 use chainfire::proto::{LogId, Vote, VoteRequest};
-use plasmavmc_identity::{Authority, Invitation, Secret, connects_to};
+use plasmavmc_identity::{Authority, Invitation, Secret, pinned_client_config};
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
 use plasmavmc_proto::api::{
     ClusterStatusRequest, CreateTokenRequest, CreateVmRequest, DeleteUserRequest, DirectBoot, InitRequest, JoinRequest,
     ListVmsRequest, Role, SetSshKeysRequest,
 };
-use plasmavmc_tests::lab::cluster::access::{Person, accepts_tls12, channel, cryptography, invite, shows};
-use plasmavmc_tests::lab::cluster::{Cluster, HostedCluster, Node, Programs, Site, bare, until, with_cluster};
+use plasmavmc_tests::lab::cluster::access::{
+    RemoteUser, accepts_tls12, channel, crypto_provider, invite, tls_with_client_cert,
+};
+use plasmavmc_tests::lab::cluster::{
+    LoopbackCluster, NamespaceCluster, Node, Programs, Sandbox, bare, until, with_cluster,
+};
 use plasmavmc_types::HostId;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -39,9 +43,9 @@ type Stranger = (&'static str, Option<Arc<ClientConfig>>);
 
 /// How strangers try to connect.
 fn strangers(authority: &Authority) -> Result<[Stranger; 3]> {
-    let nobody = connects_to(authority.fingerprint())?;
+    let nobody = pinned_client_config(authority.fingerprint())?;
     let own = Authority::generate()?;
-    let foreign = shows(authority.fingerprint(), &own, HostId::from_uuid(Uuid::nil()))?;
+    let foreign = tls_with_client_cert(authority.fingerprint(), &own, HostId::from_uuid(Uuid::nil()))?;
     Ok([
         ("without encryption", None),
         ("without a certificate", Some(nobody)),
@@ -53,7 +57,7 @@ fn strangers(authority: &Authority) -> Result<[Stranger; 3]> {
 fn usual(authority: &Authority) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes())?)?;
-    let mut config = ClientConfig::builder_with_provider(cryptography()?)
+    let mut config = ClientConfig::builder_with_provider(crypto_provider()?)
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -83,13 +87,16 @@ async fn stands_for_election(channel: &Channel, cluster_id: &str, term: u64) -> 
 
 #[test]
 fn strangers_on_the_network_are_refused_and_their_raft_messages_change_nothing() -> Result<()> {
-    let cluster = HostedCluster::build(1)?;
+    let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
-        cluster.found().await?;
-        let authority = Authority::load(&cluster.authority(0))?.context("the host has no authority")?;
+        cluster.init().await?;
+        let authority = Authority::load(&cluster.ca_dir(0))?.context("the host has no authority")?;
         let client = cluster.client(0)?;
         let before = client.status().await?;
-        let (api, members) = (cluster.api(0), format!("{}:{CLUSTER_PORT}", cluster.lab()[0].ipv4()));
+        let (api, members) = (
+            cluster.api_address(0),
+            format!("{}:{CLUSTER_PORT}", cluster.lab()[0].ipv4()),
+        );
         for (how, tls) in strangers(&authority)? {
             for address in [&api, &members] {
                 let channel = channel(address, tls.clone())?;
@@ -117,7 +124,7 @@ fn strangers_on_the_network_are_refused_and_their_raft_messages_change_nothing()
 }
 
 /// Calls with the role that each needs, and their outcomes. `kernel` is a file of the host.
-async fn tries(person: &Person, name: &str, kernel: &str) -> [(&'static str, Role, Result<(), Status>); 6] {
+async fn tries(person: &RemoteUser, name: &str, kernel: &str) -> [(&'static str, Role, Result<(), Status>); 6] {
     let mut vms = VmServiceClient::new(person.channel.clone());
     let mut cluster = ClusterServiceClient::new(person.channel.clone());
     let vm = CreateVmRequest {
@@ -132,16 +139,18 @@ async fn tries(person: &Person, name: &str, kernel: &str) -> [(&'static str, Rol
         }),
         ..vm.clone()
     };
-    let list = vms.list_vms(person.ask(ListVmsRequest::default())).await;
-    let create = vms.create_vm(person.ask(vm)).await;
-    let reach_in = vms.create_vm(person.ask(with_kernel)).await;
-    let invite = cluster.create_token(person.ask(CreateTokenRequest::default())).await;
-    let read_keys = cluster.set_ssh_keys(person.ask(SetSshKeysRequest::default())).await;
+    let list = vms.list_vms(person.request(ListVmsRequest::default())).await;
+    let create = vms.create_vm(person.request(vm)).await;
+    let reach_in = vms.create_vm(person.request(with_kernel)).await;
+    let invite = cluster
+        .create_token(person.request(CreateTokenRequest::default()))
+        .await;
+    let read_keys = cluster.set_ssh_keys(person.request(SetSshKeysRequest::default())).await;
     let key = SetSshKeysRequest {
         add: vec!["ssh-ed25519 AAAA me@home".to_owned()],
         ..SetSshKeysRequest::default()
     };
-    let add_key = cluster.set_ssh_keys(person.ask(key)).await;
+    let add_key = cluster.set_ssh_keys(person.request(key)).await;
     [
         ("lists VMs", Role::Viewer, list.map(drop)),
         ("creates a VM", Role::Operator, create.map(drop)),
@@ -163,8 +172,8 @@ fn users_do_what_their_role_allows_until_they_are_deleted() {
         for role in [Role::Viewer, Role::Operator, Role::Admin] {
             let name = role.as_str_name().to_lowercase();
             let invitation = invite(&client, &name, role, None).await?;
-            let person = Person::new(&invitation)?;
-            let seen = person.is().await?;
+            let person = RemoteUser::new(&invitation)?;
+            let seen = person.who_am_i().await?;
             ensure!(seen == (name.clone(), role), "{name} is taken for {seen:?}");
             for (what, needs, outcome) in tries(&person, &name, kernel).await {
                 let is_right = match &outcome {
@@ -173,16 +182,16 @@ fn users_do_what_their_role_allows_until_they_are_deleted() {
                 };
                 ensure!(is_right, "{name} {what}: {outcome:?}");
             }
-            let program = Person {
+            let program = RemoteUser {
                 channel: channel(&node.api, Some(usual(&authority)?))?,
                 bearer: person.bearer.clone(),
             };
-            ensure!(program.is().await? == seen, "{name} is another one for programs");
+            ensure!(program.who_am_i().await? == seen, "{name} is another one for programs");
             let guess = Invitation {
                 secret: Secret::generate(),
                 ..invitation
             };
-            refused(&Person::new(&guess)?).await?;
+            refused(&RemoteUser::new(&guess)?).await?;
             client.users().delete_user(DeleteUserRequest { name }).await?;
             refused(&person).await?;
         }
@@ -190,8 +199,8 @@ fn users_do_what_their_role_allows_until_they_are_deleted() {
     });
 }
 
-async fn refused(person: &Person) -> Result<()> {
-    let seen = person.is().await;
+async fn refused(person: &RemoteUser) -> Result<()> {
+    let seen = person.who_am_i().await;
     let is_refused = seen
         .as_ref()
         .is_err_and(|status| status.code() == Code::Unauthenticated);
@@ -201,11 +210,11 @@ async fn refused(person: &Person) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invitation_admits_as_many_hosts_as_it_says_and_a_wrong_one_none() -> Result<()> {
-    let cluster = Cluster::plan_at(Site::new()?, Programs::find()?, 3)?;
-    hosts_are_invited(&cluster).await.with_context(|| cluster.last_words())
+    let cluster = LoopbackCluster::prepare_at(Sandbox::new()?, Programs::find()?, 3)?;
+    hosts_are_invited(&cluster).await.with_context(|| cluster.log_tails())
 }
 
-async fn hosts_are_invited(cluster: &Cluster) -> Result<()> {
+async fn hosts_are_invited(cluster: &LoopbackCluster) -> Result<()> {
     let [founder, second, third] = cluster.nodes() else {
         bail!("not three");
     };
@@ -218,7 +227,7 @@ async fn hosts_are_invited(cluster: &Cluster) -> Result<()> {
     }
     let client = founder.client()?;
     client.cluster().init(InitRequest {}).await?;
-    let line = client.invitation(1).await?;
+    let line = client.create_invitation(1).await?;
     let invitation: Invitation = line.parse().map_err(anyhow::Error::msg)?;
     let guess = Invitation {
         secret: Secret::generate(),
@@ -239,8 +248,8 @@ async fn hosts_are_invited(cluster: &Cluster) -> Result<()> {
     }
     join(second, &line).await?;
     not_admitted(third, &line, "no uses left").await?;
-    join(third, &client.invitation(1).await?).await?;
-    cluster.until_all_whole().await
+    join(third, &client.create_invitation(1).await?).await?;
+    cluster.until_all_formed().await
 }
 
 async fn join(node: &Node, invitation: &str) -> Result<(), Status> {

@@ -10,8 +10,8 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{ClusterStatusRequest, CreateVmRequest, RotateAuthorityRequest};
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_proto::node::node_client::NodeClient;
-use plasmavmc_tests::lab::cluster::access::{channel, shows};
-use plasmavmc_tests::lab::cluster::{Client, Cluster, Node, bare, until, with_cluster};
+use plasmavmc_tests::lab::cluster::access::{channel, tls_with_client_cert};
+use plasmavmc_tests::lab::cluster::{Client, LoopbackCluster, Node, bare, until, with_cluster};
 use plasmavmc_types::HostId;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::cluster::{SOON, only_qemu};
 
 /// A replacement waits for hosts that do not answer, and is repeated.
-const REPLACED_WITHIN: Duration = Duration::from_secs(90);
+const REPLACED_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn authority_of(node: &Node) -> Result<Authority> {
     Authority::load(&node.dir().join("tls"))?.context("the host has no authority")
@@ -28,7 +28,7 @@ fn authority_of(node: &Node) -> Result<Authority> {
 
 /// Connections to the ports for clients and for hosts, with a certificate of this authority.
 fn connected(authority: &Authority, node: &Node) -> Result<(ClusterServiceClient<Channel>, NodeClient<Channel>)> {
-    let tls = shows(
+    let tls = tls_with_client_cert(
         authority_of(node)?.fingerprint(),
         authority,
         HostId::from_uuid(Uuid::nil()),
@@ -56,7 +56,7 @@ async fn replace(client: &Client) -> Result<(), Status> {
 }
 
 /// Waits until all servers refuse the old authority, and checks that they serve the new one.
-async fn only_the_new_one_is_served(cluster: &Cluster, old: &Authority) -> Result<()> {
+async fn only_the_new_one_is_served(cluster: &LoopbackCluster, old: &Authority) -> Result<()> {
     for node in cluster.nodes() {
         until("the old key to be refused", SOON, async || {
             match served(old, node).await.map_err(|error| error.to_string())? {
@@ -69,7 +69,7 @@ async fn only_the_new_one_is_served(cluster: &Cluster, old: &Authority) -> Resul
         ensure!(new.fingerprint() != old.fingerprint(), "{} has the old key", node.name);
         ensure!(served(&new, node).await? == [true, true], "{} serves nobody", node.name);
     }
-    cluster.until_all_whole().await
+    cluster.until_all_formed().await
 }
 
 /// Creates VMs one after the other, and repeats what was interrupted, as the command line does.
@@ -95,7 +95,7 @@ async fn write(client: &Client) -> Result<()> {
 fn a_new_key_interrupts_no_vm_and_no_client_and_the_old_one_opens_nothing() {
     with_cluster(3, |cluster| async move {
         let (client, other) = (cluster.client(0)?, cluster.client(1)?);
-        let vm = client.running(bare("stays")).await?;
+        let vm = client.create_running(bare("stays")).await?;
         let pid = only_qemu(&cluster, &vm)?;
         let first = cluster.nodes().first().context("a node")?;
         let old = authority_of(first)?;
@@ -146,7 +146,7 @@ mod slow {
             killed?;
             until(
                 "the missing host to be named",
-                REPLACED_WITHIN,
+                REPLACED_TIMEOUT,
                 async || match replace(&client).await {
                     Err(status) if status.message().contains(&victim.name) => Ok(()),
                     other => Err(format!("{other:?}")),
@@ -155,8 +155,8 @@ mod slow {
             .await?;
 
             cluster.restart(victim, &[])?;
-            cluster.until_all_whole().await?;
-            until("the key to be replaced", REPLACED_WITHIN, async || {
+            cluster.until_all_formed().await?;
+            until("the key to be replaced", REPLACED_TIMEOUT, async || {
                 replace(&client).await.map_err(|status| status.to_string())
             })
             .await?;

@@ -6,7 +6,7 @@ mod slow {
 
     use anyhow::{Result, ensure};
     use parking_lot::Mutex;
-    use plasmavmc_tests::lab::cluster::{HostedCluster, until};
+    use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
     use plasmavmc_tests::snapshots::script;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
@@ -21,7 +21,7 @@ mod slow {
     const CASES: [(&str, &str, &str); 11] = [
         (
             "temporary",
-            "id=$(plasmavmc vm create stuck --memory 64M --vcpus 1 --agent none --protected --stopped -q)
+            "id=$(plasmavmc vm create stuck --memory 64M --vcpus 1 --agent none --deletion-protection --stopped -q)
              plasmavmc vm update stuck --label backup-test=$id; backs_up_again $vm; mv $vm $vm.away",
             "VM temporary to temporary is overdue",
         ),
@@ -53,11 +53,11 @@ mod slow {
     const PREPARE: &str = r#"
     new() {
         vm=$1; mkdir $vm; [[ $vm != @(full|read-only) ]] || mount -t tmpfs -o size=8M $vm $vm
-        plasmavmc vm create $vm --host $2 --memory 64M --vcpus 1 --agent none --copies 1 --label plan=$vm --disk pool=default,size=8M
+        plasmavmc vm create $vm --host $2 --memory 64M --vcpus 1 --agent none --replicas 1 --label plan=$vm --disk pool=default,size=8M
         plasmavmc vm stop $vm --force
         plasmavmc backup target add $vm $LAB/$vm >$vm.key; plasmavmc backup target confirm $vm <$vm.key
         [[ $vm == label ]] && which="--label plan=$vm" || which="--vm $vm"
-        plasmavmc backup plan set $vm --target $vm $which --every 1m --at-once 4 --no-test
+        plasmavmc backup plan set $vm --target $vm $which --every 1m --parallel 4 --no-test
         soon bash -c "ls $vm/snapshots | grep -q ."
     }
     "#;
@@ -81,9 +81,9 @@ mod slow {
 
     #[test]
     fn however_a_plan_breaks_an_alert_reaches_the_receiver() {
-        with(HostedCluster::build(3), async |cluster| {
+        with(NamespaceCluster::build(3), async |cluster| {
             let address = cluster.lab()[0].address();
-            let listener = cluster.lab()[0].on_network(|| std::net::TcpListener::bind((address, 0)))??;
+            let listener = cluster.lab()[0].run_in_netns(|| std::net::TcpListener::bind((address, 0)))??;
             listener.set_nonblocking(true)?;
             let (url, received) = (format!("http://{}/", listener.local_addr()?), Arc::default());
             let receiver = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&received)));

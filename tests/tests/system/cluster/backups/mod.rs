@@ -3,18 +3,18 @@
 pub mod alerts;
 
 use plasmavmc_proto::api::DiskDiscard;
-use plasmavmc_tests::lab::cluster::HostedCluster;
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
 use plasmavmc_tests::snapshots::{UNPACK, script};
 
 use super::snapshots::{PUT, with, with_disk};
 
 /// Runs steps on one host, whose VM `web` has a disk.
 fn typed(has_tpm: bool, steps: &'static str) {
-    with(HostedCluster::build(1), async |cluster| {
+    with(NamespaceCluster::build(1), async |cluster| {
         let mut request = with_disk("web", "default")?;
         request.tpm = has_tpm;
         request.disks[0].set_discard(DiskDiscard::Unmap);
-        cluster.client(0)?.running(request).await?;
+        cluster.client(0)?.create_running(request).await?;
         let restic = "export RESTIC_REPOSITORY=$LAB/nas RESTIC_PASSWORD_FILE=$LAB/key; trap 'kill $(jobs -p) 2>/dev/null || true' EXIT";
         script(cluster, 0, &format!("{PUT}{UNPACK}{restic}\n{steps}"))
             .await
@@ -112,10 +112,10 @@ mod slow {
 
     #[test]
     fn one_command_restores_the_vm_of_a_dead_host_that_had_the_only_file_of_its_image() {
-        with(HostedCluster::build(3), async |cluster| {
+        with(NamespaceCluster::build(3), async |cluster| {
             let prepare = format!(
                 "plasmavmc backup target add nas $LAB/nas; echo base >base.raw; truncate -s 8M base.raw; plasmavmc image import base.raw
-                 plasmavmc vm create web --prefer-host {} --memory 64M --vcpus 1 --agent none --copies 1 --disk image=base,size=8M
+                 plasmavmc vm create web --prefer-host {} --memory 64M --vcpus 1 --agent none --replicas 1 --disk image=base,size=8M
                  plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead
                  plasmavmc vm update web --set name=shop --label team=blue
                  plasmavmc vm create front --memory 64M --vcpus 1 --agent none --depends-on shop --stopped",

@@ -6,23 +6,23 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Affinity, HaPolicy, Host, host};
 use plasmavmc_tests::failover::{leader, leased_on, movable, state_of, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{HostedCluster, measured, micro, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro, report_elapsed, until};
 
 use super::on_hosts;
 use crate::cluster::{BOOT, SOON};
 
 const HOSTS: usize = 3;
 /// How long guests may take to power off in these tests.
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn host_of(cluster: &HostedCluster, asked: usize, host: usize) -> Result<Host> {
+async fn host_of(cluster: &NamespaceCluster, asked: usize, host: usize) -> Result<Host> {
     let hosts = cluster.client(asked)?.list_hosts().await?;
     let name = cluster.name(host);
     hosts.into_iter().find(|host| host.name == name).context("the host")
 }
 
 /// The host goes down without an alarm, and is a normal host again when it returns.
-async fn goes_and_comes_back(cluster: &HostedCluster, leaves: usize, asked: usize, bound: &str) -> Result<()> {
+async fn goes_and_comes_back(cluster: &NamespaceCluster, leaves: usize, asked: usize, bound: &str) -> Result<()> {
     goes_down(cluster, leaves, asked).await?;
     comes_back(cluster, leaves, asked).await?;
     cluster.client(asked)?.until_state(bound, State::Running, SOON).await?;
@@ -30,7 +30,7 @@ async fn goes_and_comes_back(cluster: &HostedCluster, leaves: usize, asked: usiz
 }
 
 /// Cuts the power, and waits until the host is fenced.
-async fn goes_down(cluster: &HostedCluster, leaves: usize, asked: usize) -> Result<()> {
+async fn goes_down(cluster: &NamespaceCluster, leaves: usize, asked: usize) -> Result<()> {
     cluster.lab()[leaves].power_cut()?;
     until("the host to be fenced", SOON, async || {
         let shown = host_of(cluster, asked, leaves)
@@ -48,11 +48,11 @@ async fn goes_down(cluster: &HostedCluster, leaves: usize, asked: usize) -> Resu
     Ok(())
 }
 
-async fn comes_back(cluster: &HostedCluster, leaves: usize, asked: usize) -> Result<()> {
-    cluster.boots_anew(leaves)?;
+async fn comes_back(cluster: &NamespaceCluster, leaves: usize, asked: usize) -> Result<()> {
+    cluster.reset_instance(leaves)?;
     cluster.lab()[leaves].power_on()?;
-    cluster.serve(leaves, &[])?;
-    cluster.until_whole(asked, HOSTS).await?;
+    cluster.start_server(leaves, &[])?;
+    cluster.until_formed(asked, HOSTS).await?;
     let shown = host_of(cluster, asked, leaves).await?;
     ensure!(shown.mode() == host::Mode::Active, "{shown:?}");
     Ok(())
@@ -77,20 +77,20 @@ mod slow {
                 hosts: vec![cluster.name(leaves)],
                 ..Affinity::default()
             });
-            let bound = client.running(bound).await?;
+            let bound = client.create_running(bound).await?;
             for vm in [&willing, &bound] {
                 let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
                 client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
             }
 
             let begun = Instant::now();
-            let within = format!("{}s", WITHIN.as_secs());
+            let within = format!("{}s", TIMEOUT.as_secs());
             let words = [
                 "host",
                 "prepare-shutdown",
                 "--this-host",
                 "--migrate-for=0s",
-                "--within",
+                "--guest-timeout",
                 &within,
             ];
             let cli = cluster.programs().cli.clone();
@@ -98,13 +98,13 @@ mod slow {
                 let moved = until_elsewhere(&cluster, asked, &willing, BOOT).await?;
                 Ok::<_, anyhow::Error>((
                     moved,
-                    measured("a VM of a host that is shut down runs elsewhere", begun),
+                    report_elapsed("a VM of a host that is shut down runs elsewhere", begun),
                 ))
             };
-            let ((is_done, said), moved) = tokio::try_join!(cluster.runs(leaves, &cli, &words, BOOT), moves)?;
-            let took = measured("a host with a deaf guest is empty", begun);
-            ensure!(is_done && took >= WITHIN, "after {took:?}: {said}");
-            ensure!(moved.1 < WITHIN, "its plug was pulled: {:?}", moved.1);
+            let ((is_done, said), moved) = tokio::try_join!(cluster.run_program(leaves, &cli, &words, BOOT), moves)?;
+            let took = report_elapsed("a host with a deaf guest is empty", begun);
+            ensure!(is_done && took >= TIMEOUT, "after {took:?}: {said}");
+            ensure!(moved.1 < TIMEOUT, "its plug was pulled: {:?}", moved.1);
             ensure!(moved.0.incarnation == willing.incarnation + 1, "{:?}", moved.0);
             ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
             until_elsewhere(&cluster, asked, &deaf, SOON).await?;
@@ -133,18 +133,18 @@ mod slow {
                 "--this-host",
                 "--vms",
                 "stay",
-                "--within",
+                "--guest-timeout",
                 "1s",
             ];
             let cli = cluster.programs().cli.clone();
-            let (is_done, said) = cluster.runs(leaves, &cli, &words, BOOT).await?;
+            let (is_done, said) = cluster.run_program(leaves, &cli, &words, BOOT).await?;
             ensure!(is_done, "{said}");
             ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
             client.until_state(&vm.id, State::Stopped, SOON).await?;
 
             goes_down(&cluster, leaves, asked).await?;
             // Placing another VM after the fence proves that the leader has planned since then, and did not move this one.
-            client.running(movable("later")).await?;
+            client.create_running(movable("later")).await?;
             let waits = client.get(&vm.id).await?;
             ensure!(
                 waits.state() == State::Stopped && waits.host == vm.host && waits.incarnation == vm.incarnation,
@@ -168,15 +168,15 @@ mod slow {
                 hosts: vec![cluster.name(0)],
                 ..Affinity::default()
             });
-            let last = client.running(last).await?;
+            let last = client.create_running(last).await?;
             let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
             client.until_vm(&last.id, "the agent to answer", BOOT, answers).await?;
             cluster.lab().partition(&[&[0], &[1, 2]])?;
 
             let cli = cluster.programs().cli.clone();
             // Longer than this test waits, so the guest cannot have been killed.
-            let words = ["host", "prepare-shutdown", "--this-host", "--within", "1h"];
-            let (is_done, said) = cluster.runs(0, &cli, &words, BOOT).await?;
+            let words = ["host", "prepare-shutdown", "--this-host", "--guest-timeout", "1h"];
+            let (is_done, said) = cluster.run_program(0, &cli, &words, BOOT).await?;
             ensure!(is_done && said.contains("still running: 0"), "{said}");
             until("its QEMU to end", SOON, async || match cluster.qemus(0).as_slice() {
                 [] => Ok(()),
@@ -205,18 +205,22 @@ mod slow {
             .await?;
             let cli = cluster.programs().cli.clone();
             let words = ["--timeout", "3s", "host", "prepare-shutdown", "--this-host"];
-            let (is_done, said) = cluster.runs(leaves, &cli, &words, SOON).await?;
+            let (is_done, said) = cluster.run_program(leaves, &cli, &words, SOON).await?;
             ensure!(is_done && said.contains("the cluster has no quorum"), "{said}");
 
             let server = cluster.programs().server.clone();
             let dir = cluster.dir(leaves).to_string_lossy().into_owned();
-            let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
+            let (is_done, said) = cluster
+                .run_program(leaves, &server, &["--dir", &dir, "end-vms"], SOON)
+                .await?;
             ensure!(
                 is_done && said.contains("killed 1 VM(s) that had not powered off"),
                 "{said}"
             );
             ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
-            let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
+            let (is_done, said) = cluster
+                .run_program(leaves, &server, &["--dir", &dir, "end-vms"], SOON)
+                .await?;
             ensure!(is_done && said.contains("no QEMU processes were running"), "{said}");
             let moved = until_elsewhere(&cluster, asked, &vm, SOON).await?;
             ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");

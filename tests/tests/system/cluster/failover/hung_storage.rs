@@ -7,8 +7,8 @@ use futures::future::try_join_all;
 use plasmavmc_proto::api::Vm;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_tests::failover::guests::counting;
-use plasmavmc_tests::lab::cluster::{HostedCluster, bare, measured};
-use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare, report_elapsed};
+use plasmavmc_tests::lab::hosts::HostDiskKind;
 
 use crate::cluster::{SOON, done};
 
@@ -17,7 +17,7 @@ const ON_THE_POOL: usize = 12;
 
 #[test]
 fn vms_elsewhere_start_at_once_and_those_on_it_when_it_answers() {
-    let cluster = HostedCluster::build_with_pool(1, DiskPlan::Directory).unwrap();
+    let cluster = NamespaceCluster::build_with_pool(1, HostDiskKind::Directory).unwrap();
     let outcome = cluster.run(async || {
         cluster.form().await?;
         let client = cluster.client(0)?;
@@ -42,8 +42,8 @@ fn vms_elsewhere_start_at_once_and_those_on_it_when_it_answers() {
                 client.until_state(&vm.id, State::Starting, SOON).await?;
             }
             let begun = Instant::now();
-            client.running(bare("router")).await?;
-            measured("a VM starts while the storage of others hangs", begun);
+            client.create_running(bare("router")).await?;
+            report_elapsed("a VM starts while the storage of others hangs", begun);
             ensure!(begun.elapsed() < Duration::from_secs(5), "it was held up");
             for vm in &vms {
                 let waits = |vm: &Vm| {
@@ -58,7 +58,7 @@ fn vms_elsewhere_start_at_once_and_those_on_it_when_it_answers() {
         for vm in &vms {
             client.until_state(&vm.id, State::Running, SOON).await?;
         }
-        measured("all storage answers, and all VMs run", hung);
+        report_elapsed("all storage answers, and all VMs run", hung);
         Ok(())
     });
     if let Err(error) = outcome {
@@ -79,7 +79,7 @@ mod slow {
     #[test]
     fn a_leader_whose_programs_hang_with_a_file_server_keeps_its_lease_and_fails_others_over() {
         with(
-            HostedCluster::build_with_pool(3, DiskPlan::Directory),
+            NamespaceCluster::build_with_pool(3, HostDiskKind::Directory),
             async |cluster| {
                 let leads = leader(cluster, 0).await?;
                 let (dies, asked) = ((leads + 1) % 3, (leads + 2) % 3);

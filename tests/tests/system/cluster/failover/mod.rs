@@ -18,27 +18,27 @@ use plasmavmc_proto::api::{Dependency, DependencyReached, Vm};
 use plasmavmc_tests::failover::{
     Sampler, leader, leased_on, movable, running_leased, start_ticks, state_of, until_elsewhere, until_leased, watched,
 };
-use plasmavmc_tests::lab::cluster::{HostedCluster, measured, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
 
 use super::SOON;
 
 /// Three hosts, watched from outside.
-fn on_three_hosts<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<HostedCluster>) -> F + Send) {
+fn on_three_hosts<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send) {
     on_hosts(3, |cluster, _| test(cluster));
 }
 
 pub fn on_hosts<F: Future<Output = Result<()>>>(
     hosts: usize,
-    test: impl FnOnce(Arc<HostedCluster>, Arc<Sampler>) -> F + Send,
+    test: impl FnOnce(Arc<NamespaceCluster>, Arc<Sampler>) -> F + Send,
 ) {
-    watched(HostedCluster::build(hosts), &[], test);
+    watched(NamespaceCluster::build(hosts), &[], test);
 }
 
-async fn vm_on(cluster: &HostedCluster, host: usize, name: &str) -> Result<Vm> {
+async fn vm_on(cluster: &NamespaceCluster, host: usize, name: &str) -> Result<Vm> {
     leased_on(cluster, host, movable(name)).await
 }
 
-async fn power_cut_of(cluster: &HostedCluster, is_leader: bool) -> Result<()> {
+async fn power_cut_of(cluster: &NamespaceCluster, is_leader: bool) -> Result<()> {
     let leads = leader(cluster, 0).await?;
     let victim = (0..3).find(|host| (*host == leads) == is_leader).context("one")?;
     let asked = (0..3).find(|host| *host != victim).context("another")?;
@@ -46,12 +46,12 @@ async fn power_cut_of(cluster: &HostedCluster, is_leader: bool) -> Result<()> {
     let cut = Instant::now();
     cluster.lab()[victim].power_cut()?;
     let moved = until_elsewhere(cluster, asked, &vm, Duration::from_secs(20)).await?;
-    let took = measured("a VM of a host without power runs elsewhere", cut);
+    let took = report_elapsed("a VM of a host without power runs elsewhere", cut);
     ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
     ensure!(took < Duration::from_secs(12), "{took:?}");
     cluster.lab()[victim].power_on()?;
-    cluster.serve(victim, &[])?;
-    cluster.until_whole(asked, 3).await?;
+    cluster.start_server(victim, &[])?;
+    cluster.until_formed(asked, 3).await?;
     let still = cluster
         .client(victim)?
         .until_state(&vm.id, State::Running, SOON)
@@ -116,13 +116,13 @@ fn after_a_power_loss_of_all_everything_wanted_runs_in_order() {
         // The VM that the others depend on may be on a host that starts later.
         for host in [2, 0, 1] {
             cluster.lab()[host].power_on()?;
-            cluster.serve(host, &[])?;
+            cluster.start_server(host, &[])?;
         }
         let mut started = Vec::new();
         for vm in &chain {
             let again = until("it to run again", SOON, async || {
                 let seen = cluster.client(1)?.get(&vm.id).await?;
-                let (host, is_running) = (cluster.host_called(&seen.host)?, seen.state() == State::Running);
+                let (host, is_running) = (cluster.host_index(&seen.host)?, seen.state() == State::Running);
                 let pid = cluster.qemus(host).into_iter().find(|pid| names(*pid, &vm.id));
                 match pid.filter(|_| is_running) {
                     Some(pid) => Ok(pid),
@@ -132,11 +132,11 @@ fn after_a_power_loss_of_all_everything_wanted_runs_in_order() {
             .await?;
             started.push(start_ticks(again).context("it has ended")?);
         }
-        measured("after a power loss of all hosts everything wanted runs", back);
+        report_elapsed("after a power loss of all hosts everything wanted runs", back);
         ensure!(started.is_sorted(), "not in their order: {started:?}");
         let off = cluster.client(1)?.get(&off.id).await?;
         ensure!(off.state() == State::Stopped, "{off:?}");
-        cluster.until_whole(0, 3).await
+        cluster.until_formed(0, 3).await
     });
 }
 
@@ -159,7 +159,7 @@ fn a_host_that_is_cut_off_freezes_and_loses_what_was_moved() {
 
 /// Cuts a host off in the given way, and repairs it when its VMs run elsewhere. `asked` is never cut off.
 pub async fn freezes_and_loses(
-    cluster: &HostedCluster,
+    cluster: &NamespaceCluster,
     island: usize,
     asked: usize,
     cut_off: impl FnOnce() -> Result<()>,
@@ -177,10 +177,10 @@ pub async fn freezes_and_loses(
         }
     })
     .await?;
-    let frozen = measured("it is frozen", cut);
+    let frozen = report_elapsed("it is frozen", cut);
     ensure!(frozen < Duration::from_millis(5500), "{frozen:?}");
     let moved = until_elsewhere(cluster, asked, &vm, Duration::from_secs(20)).await?;
-    measured("it runs on the mainland", cut);
+    report_elapsed("it runs on the mainland", cut);
     ensure!(cluster.qemus(island) == old, "killed without proof");
     cluster.lab().heal()?;
     let healed = Instant::now();
@@ -193,8 +193,8 @@ pub async fn freezes_and_loses(
         }
     })
     .await?;
-    measured("what was left behind is killed", healed);
-    cluster.until_whole(island, 3).await?;
+    report_elapsed("what was left behind is killed", healed);
+    cluster.until_formed(island, 3).await?;
     let still = cluster.client(island)?.get(&vm.id).await?;
     ensure!(still.pid == moved.pid && still.host == moved.host, "{still:?}");
     Ok(())
@@ -226,7 +226,7 @@ fn a_cut_that_is_shorter_than_the_failover_costs_a_pause_only() {
             }
         })
         .await?;
-        measured("it goes on", healed);
+        report_elapsed("it goes on", healed);
         ensure!(seen.pid == vm.pid && seen.incarnation == vm.incarnation, "{seen:?}");
         Ok(())
     });
@@ -239,13 +239,13 @@ mod slow {
     #[test]
     fn the_first_vm_of_a_cluster_is_leased_once_others_have_joined_and_outlives_its_host() {
         let run = || {
-            let cluster = HostedCluster::build(3)?;
+            let cluster = NamespaceCluster::build(3)?;
             let sampler = Sampler::start(cluster.lab().directory());
             let outcome = cluster.run(async || {
-                cluster.found().await?;
-                let vm = cluster.client(0)?.running(movable("first")).await?;
+                cluster.init().await?;
+                let vm = cluster.client(0)?.create_running(movable("first")).await?;
                 ensure!(!vm.leased, "{vm:?}");
-                cluster.grow(&[]).await?;
+                cluster.join_others(&[]).await?;
                 let vm = until_leased(&cluster.client(0)?, &vm).await?;
                 cluster.lab()[0].power_cut()?;
                 let moved = until_elsewhere(&cluster, 1, &vm, Duration::from_secs(20)).await?;
@@ -277,19 +277,19 @@ mod slow {
             }
             for vm in &vms {
                 let moved = until_elsewhere(&cluster, asked, vm, Duration::from_secs(20)).await?;
-                let host = cluster.host_called(&moved.host)?;
+                let host = cluster.host_index(&moved.host)?;
                 ensure!(
                     !victims.contains(&host) && moved.incarnation == vm.incarnation + 1,
                     "{moved:?}"
                 );
             }
-            let took = measured("the VMs of two of five hosts run elsewhere", cut);
+            let took = report_elapsed("the VMs of two of five hosts run elsewhere", cut);
             ensure!(took < Duration::from_secs(12), "{took:?}");
             for victim in victims {
                 cluster.lab()[victim].power_on()?;
-                cluster.serve(victim, &[])?;
+                cluster.start_server(victim, &[])?;
             }
-            cluster.until_whole(asked, 5).await
+            cluster.until_formed(asked, 5).await
         });
     }
 
@@ -302,7 +302,7 @@ mod slow {
             let (restarted, asked) = ((victim + 1) % 3, (victim + 2) % 3);
             let vm = vm_on(&cluster, victim, "wanderer").await?;
             cluster.server(restarted).context("a server")?.kill();
-            cluster.serve(restarted, &[])?;
+            cluster.start_server(restarted, &[])?;
             let client = cluster.client(restarted)?;
             until("the server to be back", SOON, async || {
                 let status = client.status().await.map_err(|status| status.to_string())?;
@@ -312,7 +312,7 @@ mod slow {
             let cut = Instant::now();
             cluster.lab()[victim].power_cut()?;
             let moved = until_elsewhere(&cluster, asked, &vm, Duration::from_secs(20)).await?;
-            let took = measured("a VM runs elsewhere though a server had just begun", cut);
+            let took = report_elapsed("a VM runs elsewhere though a server had just begun", cut);
             ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
             ensure!(took < Duration::from_secs(12), "{took:?}");
             Ok(())

@@ -18,7 +18,7 @@ fn one_way(is_leader: bool, cut: fn(&Lab, usize) -> Result<(), LabError>) {
 
 #[test]
 fn a_leader_that_hears_nothing_freezes_and_loses_what_was_moved() {
-    one_way(true, Lab::deafen);
+    one_way(true, Lab::block_inbound);
 }
 
 mod slow {
@@ -26,16 +26,16 @@ mod slow {
 
     #[test]
     fn a_host_that_hears_nothing_freezes_and_loses_what_was_moved() {
-        one_way(false, Lab::deafen);
+        one_way(false, Lab::block_inbound);
     }
 
     #[test]
     fn a_host_that_nobody_hears_freezes_and_loses_what_was_moved() {
-        one_way(false, Lab::mute);
+        one_way(false, Lab::block_outbound);
     }
 
     #[test]
     fn a_leader_that_nobody_hears_freezes_and_loses_what_was_moved() {
-        one_way(true, Lab::mute);
+        one_way(true, Lab::block_outbound);
     }
 }

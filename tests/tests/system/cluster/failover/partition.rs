@@ -4,18 +4,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_tests::lab::cluster::{Client, HostedCluster, bare, measured, until};
+use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare, report_elapsed, until};
 use tonic::Code;
 
 use crate::cluster::{SOON, done};
 
-async fn cut_off_and_back(cluster: &HostedCluster) -> Result<()> {
+async fn cut_off_and_back(cluster: &NamespaceCluster) -> Result<()> {
     let asked = cluster.client(0)?;
     let mut request = bare("islander");
     // The VM may be on a follower or the leader. The host that runs it is the one that is cut off.
     request.affinity = None;
-    let vm = asked.running(request).await?;
-    let island = cluster.host_called(&vm.host)?;
+    let vm = asked.create_running(request).await?;
+    let island = cluster.host_index(&vm.host)?;
     let mainland: Vec<usize> = (0..3).filter(|host| *host != island).collect();
     let before = cluster.qemus(island);
     ensure!(before.len() == 1, "{before:?}");
@@ -25,12 +25,12 @@ async fn cut_off_and_back(cluster: &HostedCluster) -> Result<()> {
     let first = cluster.client(*mainland.first().context("two")?)?;
     until("the mainland to serve", SOON, async || first.get(&vm.id).await).await?;
     let unknown = first.until_state(&vm.id, State::Unknown, SOON).await?;
-    measured("the VM of a host that is cut off is told as unknown", cut);
-    ensure!(unknown.last_heard_ms > 0, "{unknown:?}");
+    report_elapsed("the VM of a host that is cut off is told as unknown", cut);
+    ensure!(unknown.heartbeat_age_ms > 0, "{unknown:?}");
     let other = running_despite(&first).await?;
     ensure!(other.host != vm.host, "placed on the host that is cut off: {other:?}");
 
-    let lonely = cluster.client_within(island, Duration::from_secs(5))?;
+    let lonely = cluster.client_with_timeout(island, Duration::from_secs(5))?;
     let refused = lonely.create(bare("on-the-island")).await;
     let codes = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled];
     ensure!(
@@ -42,10 +42,10 @@ async fn cut_off_and_back(cluster: &HostedCluster) -> Result<()> {
     let healed = Instant::now();
     cluster.lab().heal()?;
     let back = first.until_state(&vm.id, State::Running, SOON).await?;
-    measured("it is known again after the network is mended", healed);
+    report_elapsed("it is known again after the network is mended", healed);
     ensure!(back.pid == vm.pid && cluster.qemus(island) == before, "{back:?}");
     for host in 0..3 {
-        cluster.until_whole(host, 3).await?;
+        cluster.until_formed(host, 3).await?;
     }
     for id in [&vm.id, &other.id] {
         done(&cluster.client(island)?.delete(id, true).await?)?;
@@ -69,7 +69,7 @@ mod slow {
 
     #[test]
     fn a_host_that_is_cut_off_keeps_its_vms_and_comes_back() {
-        let cluster = HostedCluster::build(3).unwrap();
+        let cluster = NamespaceCluster::build(3).unwrap();
         let outcome = cluster.run(async || {
             cluster.form().await?;
             cut_off_and_back(&cluster).await

@@ -9,20 +9,22 @@ use plasmavmc_proto::api::Vm;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_tests::failover::guests::{counting, read, until_counted};
 use plasmavmc_tests::failover::{Entry, Reader, Sampler, leader, leased_on, signal, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{HostedCluster, measured, until};
-use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
+use plasmavmc_tests::lab::hosts::HostDiskKind;
 use rustix::process::Signal;
 
 use crate::cluster::BOOT;
 
-const ELSEWHERE_WITHIN: Duration = Duration::from_secs(30);
+const ELSEWHERE_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn on_a_shared_pool<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<HostedCluster>, Arc<Sampler>) -> F + Send) {
-    let cluster = Arc::new(HostedCluster::build_with_pool(3, DiskPlan::Directory).unwrap());
+fn on_a_shared_pool<F: Future<Output = Result<()>>>(
+    test: impl FnOnce(Arc<NamespaceCluster>, Arc<Sampler>) -> F + Send,
+) {
+    let cluster = Arc::new(NamespaceCluster::build_with_pool(3, HostDiskKind::Directory).unwrap());
     let sampler = Arc::new(Sampler::start(cluster.lab().directory()));
     let outcome = cluster.run(async || {
         cluster.form().await?;
-        cluster.until_shared().await?;
+        cluster.until_pool_shared().await?;
         test(Arc::clone(&cluster), Arc::clone(&sampler)).await
     });
     if let Err(error) = outcome {
@@ -32,7 +34,7 @@ fn on_a_shared_pool<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<Hosted
 }
 
 /// Starts a counting guest on a host. Returns it with the reader of its disk, after its first ten writes.
-async fn counting_on(cluster: &HostedCluster, host: usize, name: &str) -> Result<(Vm, Reader, Entry)> {
+async fn counting_on(cluster: &NamespaceCluster, host: usize, name: &str) -> Result<(Vm, Reader, Entry)> {
     let vm = leased_on(cluster, host, counting(name)?).await?;
     let reader = read(cluster, name)?;
     let first = until_counted(&reader, "the guest to count", |entry| entry.count >= 10).await?;
@@ -65,8 +67,8 @@ fn a_guest_counts_on_elsewhere_and_its_disk_never_forks() {
         let mainland: Vec<usize> = (0..3).filter(|host| *host != victim).collect();
         let cut = Instant::now();
         cluster.lab().partition(&[&[victim], &mainland])?;
-        let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_WITHIN).await?;
-        measured("a guest with a shared disk runs elsewhere", cut);
+        let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_TIMEOUT).await?;
+        report_elapsed("a guest with a shared disk runs elsewhere", cut);
         ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
         went_on_once(&reader, &first, 2).await?;
         ensure!(cluster.qemus(victim).is_empty(), "its claim did not end the old one");
@@ -86,20 +88,20 @@ mod slow {
             let victim = (leads + 1) % 3;
             let (vm, reader, first) = counting_on(&cluster, victim, "counter").await?;
             let old = cluster.qemus(victim);
-            let mut still = cluster.programs_of(victim, "plasmavmc-server");
-            still.extend(cluster.programs_of(victim, "plasmavmc-guard"));
+            let mut still = cluster.program_pids(victim, "plasmavmc-server");
+            still.extend(cluster.program_pids(victim, "plasmavmc-guard"));
             ensure!(still.len() >= 2 && old.len() == 1, "{still:?} {old:?}");
             signal_all(&still, Signal::STOP)?;
             let stopped = Instant::now();
             let client = cluster.client(leads)?;
             let waiting = client
-                .until_vm(&vm.id, "another host to wait for the lock", ELSEWHERE_WITHIN, |seen| {
+                .until_vm(&vm.id, "another host to wait for the lock", ELSEWHERE_TIMEOUT, |seen| {
                     seen.host != vm.host
                         && seen.state() == State::Starting
                         && seen.reason.contains("in use by another process")
                 })
                 .await?;
-            measured("another host waits for the lock", stopped);
+            report_elapsed("another host waits for the lock", stopped);
             // The old guest keeps running, and no second one starts.
             let seen = reader.ledger().newest().cloned().context("a write")?;
             until_counted(&reader, "the old guest to go on", |entry| {
@@ -114,8 +116,8 @@ mod slow {
             // Server and guard continue, see the higher claim, and end the guest. This releases the lock.
             let healed = Instant::now();
             signal_all(&still, Signal::CONT)?;
-            let moved = client.until_state(&vm.id, State::Running, ELSEWHERE_WITHIN).await?;
-            measured("it runs elsewhere once its guard goes on", healed);
+            let moved = client.until_state(&vm.id, State::Running, ELSEWHERE_TIMEOUT).await?;
+            report_elapsed("it runs elsewhere once its guard goes on", healed);
             ensure!(moved.host == waiting.host, "{moved:?}");
             went_on_once(&reader, &first, 2).await
         });
@@ -128,7 +130,7 @@ mod slow {
             let victim = (leads + 1) % 3;
             // What its guest writes is for the other tests, and its boot need not be waited for.
             let vm = leased_on(&cluster, victim, counting("counter")?).await?;
-            cluster.take_pool(victim)?;
+            cluster.hide_pool(victim)?;
             let lost = Instant::now();
             let client = cluster.client(victim)?;
             until("the host to offer it no more", BOOT, async || {
@@ -140,12 +142,12 @@ mod slow {
                 }
             })
             .await?;
-            measured("a host that lost a pool offers it no more", lost);
+            report_elapsed("a host that lost a pool offers it no more", lost);
             // From here on, no heartbeat of this host says that the VM's disk is in a shared pool.
             let killed = Instant::now();
             signal_all(&cluster.qemus(victim), Signal::KILL)?;
-            let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_WITHIN).await?;
-            measured("a VM whose host lost its pool runs elsewhere", killed);
+            let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_TIMEOUT).await?;
+            report_elapsed("a VM whose host lost its pool runs elsewhere", killed);
             ensure!(moved.incarnation > vm.incarnation, "{moved:?}");
             ensure!(sampler.doubles().is_empty(), "{:?}", sampler.doubles());
             Ok(())

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{ClusterTimings, Vm};
 use plasmavmc_tests::failover::{Sampler, leader, leased_on, movable, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{HostedCluster, code_and_reason, measured, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, code_and_reason, report_elapsed, until};
 use tonic::Code;
 
 use super::on_hosts;
@@ -25,7 +25,7 @@ const SHORT: ClusterTimings = timings(500, 2500, 4000);
 const LONG: ClusterTimings = timings(1000, 12_000, 15_000);
 
 /// Changes the timings, and waits until every host sends heartbeats with them.
-async fn change(cluster: &HostedCluster, asked: usize, wanted: ClusterTimings) -> Result<()> {
+async fn change(cluster: &NamespaceCluster, asked: usize, wanted: ClusterTimings) -> Result<()> {
     let client = cluster.client(asked)?;
     let changed = client.set_timings(wanted).await?;
     ensure!(changed.after == Some(wanted), "{changed:?}");
@@ -42,7 +42,7 @@ async fn change(cluster: &HostedCluster, asked: usize, wanted: ClusterTimings) -
         },
     )
     .await?;
-    measured("every host sends heartbeats under the new timings", asked_at);
+    report_elapsed("every host sends heartbeats under the new timings", asked_at);
     Ok(())
 }
 
@@ -53,7 +53,7 @@ struct Watched {
 }
 
 impl Watched {
-    async fn on_all(cluster: &HostedCluster) -> Result<Self> {
+    async fn on_all(cluster: &NamespaceCluster) -> Result<Self> {
         let mut vms = Vec::new();
         for host in 0..3 {
             vms.push(leased_on(cluster, host, movable(&format!("on-{host}"))).await?);
@@ -63,7 +63,7 @@ impl Watched {
     }
 
     /// Checks that all VMs still run on the same hosts, in the same processes, and never stopped.
-    async fn ran_on(&self, cluster: &HostedCluster, asked: usize, sampler: &Sampler) -> Result<()> {
+    async fn ran_on(&self, cluster: &NamespaceCluster, asked: usize, sampler: &Sampler) -> Result<()> {
         for (host, vm) in self.vms.iter().enumerate() {
             let seen = cluster.client(asked)?.get(&vm.id).await?;
             ensure!(
@@ -127,7 +127,7 @@ mod slow {
             let cut = Instant::now();
             cluster.lab()[victim].power_cut()?;
             let moved = until_elsewhere(&cluster, leads, vm, Duration::from_secs(20)).await?;
-            let took = measured(
+            let took = report_elapsed(
                 "with 4 s to a failover a VM of a host without power runs elsewhere",
                 cut,
             );
@@ -154,7 +154,7 @@ mod slow {
                     let client = cluster.client(leads).map_err(|error| error.to_string())?;
                     let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
                     let silent = hosts.iter().find(|host| host.name == name);
-                    match silent.map(|host| host.last_heard_ms) {
+                    match silent.map(|host| host.heartbeat_age_ms) {
                         Some(ago_ms) if ago_ms >= 7000 => Ok(()),
                         other => Err(format!("{other:?}")),
                     }
@@ -162,7 +162,7 @@ mod slow {
             )
             .await?;
             cluster.lab().heal()?;
-            cluster.until_whole(leads, 3).await?;
+            cluster.until_formed(leads, 3).await?;
             watched.ran_on(&cluster, leads, &sampler).await
         });
     }

@@ -7,31 +7,31 @@ use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Vm, host};
 use plasmavmc_tests::failover::{leader, movable, running_leased, until_elsewhere, until_leads, watched};
-use plasmavmc_tests::lab::cluster::{HostedCluster, code_and_reason, measured, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, code_and_reason, report_elapsed, until};
 
 use crate::cluster::SOON;
 
 const WITNESS: usize = 2;
-const ELSEWHERE_WITHIN: Duration = Duration::from_secs(20);
+const ELSEWHERE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Half of the limit in the manual. The other half is for the pages of the program, which a test build has more of.
-const MOST_MEMORY_KB: u64 = 40 << 10;
+const MAX_MEMORY_KB: u64 = 40 << 10;
 
 /// Two hosts and a witness, watched from outside.
-fn on_two_and_a_witness<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<HostedCluster>) -> F + Send) {
-    watched(HostedCluster::build(3), &["--witness"], |cluster, _| test(cluster));
+fn on_two_and_a_witness<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send) {
+    watched(NamespaceCluster::build(3), &["--witness"], |cluster, _| test(cluster));
 }
 
 /// Cuts the power of one member and checks that the VM runs, elsewhere or as before. Then restores the member.
-async fn lose(cluster: &HostedCluster, victim: usize, vm: &Vm) -> Result<Vm> {
+async fn lose(cluster: &NamespaceCluster, victim: usize, vm: &Vm) -> Result<Vm> {
     let asked = if victim == WITNESS { 0 } else { 1 - victim };
-    let is_hit = cluster.host_called(&vm.host)? == victim;
+    let is_hit = cluster.host_index(&vm.host)? == victim;
     let cut = Instant::now();
     cluster.lab()[victim].power_cut()?;
     let seen = if is_hit {
-        let moved = until_elsewhere(cluster, asked, vm, ELSEWHERE_WITHIN).await?;
-        measured("a VM of a host without power runs on the only other one", cut);
+        let moved = until_elsewhere(cluster, asked, vm, ELSEWHERE_TIMEOUT).await?;
+        report_elapsed("a VM of a host without power runs on the only other one", cut);
         ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
-        ensure!(cut.elapsed() < ELSEWHERE_WITHIN, "{:?}", cut.elapsed());
+        ensure!(cut.elapsed() < ELSEWHERE_TIMEOUT, "{:?}", cut.elapsed());
         moved
     } else {
         until_noticed(cluster, asked, victim).await?;
@@ -44,13 +44,13 @@ async fn lose(cluster: &HostedCluster, victim: usize, vm: &Vm) -> Result<Vm> {
     };
     cluster.lab()[victim].power_on()?;
     // It remembers its role, so it needs no arguments.
-    cluster.serve(victim, &[])?;
-    cluster.until_whole(asked, 3).await?;
+    cluster.start_server(victim, &[])?;
+    cluster.until_formed(asked, 3).await?;
     Ok(seen)
 }
 
 /// Waits until the others continue without the lost member, and report it as lost.
-async fn until_noticed(cluster: &HostedCluster, asked: usize, victim: usize) -> Result<()> {
+async fn until_noticed(cluster: &NamespaceCluster, asked: usize, victim: usize) -> Result<()> {
     let client = cluster.client(asked)?;
     until("the loss to be noticed", SOON, async || {
         let status = client.status().await.map_err(|status| status.to_string())?;
@@ -72,7 +72,7 @@ fn a_witness_votes_and_runs_nothing() {
         // Any member answers, including the witness.
         let client = cluster.client(WITNESS)?;
         let vm = running_leased(&client, movable("first")).await?;
-        ensure!(cluster.host_called(&vm.host)? != WITNESS, "{vm:?}");
+        ensure!(cluster.host_index(&vm.host)? != WITNESS, "{vm:?}");
         let hosts = client.list_hosts().await?;
         let states: Vec<host::State> = hosts.iter().map(|host| host.state()).collect();
         ensure!(
@@ -81,7 +81,7 @@ fn a_witness_votes_and_runs_nothing() {
         );
         let status = cluster.client(0)?.status().await?;
         ensure!(
-            (status.hosts, status.hosts_alive, status.witnesses) == (2, 2, 1) && status.warnings.is_empty(),
+            (status.hosts, status.hosts_online, status.witnesses) == (2, 2, 1) && status.warnings.is_empty(),
             "{status:?}"
         );
         let leases: Vec<(&str, u32)> = status
@@ -101,7 +101,7 @@ fn a_witness_votes_and_runs_nothing() {
         ensure!(code_and_reason(&refused).1 == "HOST_IS_WITNESS", "{refused:?}");
         let memory_kb = cluster.server_memory_kb(WITNESS)?;
         println!("the witness takes {} MB beside its program", memory_kb / 1024);
-        ensure!(memory_kb < MOST_MEMORY_KB, "{memory_kb} kB");
+        ensure!(memory_kb < MAX_MEMORY_KB, "{memory_kb} kB");
         ensure!(
             cluster.lab()[WITNESS].processes().len() <= 2,
             "something else runs on the witness"
@@ -129,7 +129,7 @@ mod slow {
         on_two_and_a_witness(|cluster| async move {
             let vm = running_leased(&cluster.client(0)?, movable("wanderer")).await?;
             until_leads(&cluster, WITNESS).await?;
-            let victim = cluster.host_called(&vm.host)?;
+            let victim = cluster.host_index(&vm.host)?;
             let vm = lose(&cluster, victim, &vm).await?;
             ensure!(leader(&cluster, 0).await? == WITNESS, "it was to lead all the time");
             lose(&cluster, WITNESS, &vm).await?;

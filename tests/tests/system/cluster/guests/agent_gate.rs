@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Operation, RebootVmRequest, RestartVmRequest, StopVmRequest, operation};
-use plasmavmc_tests::lab::cluster::{Client, measured, micro, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, micro, report_elapsed, with_cluster};
 use tonic::{Code, Status};
 
 use crate::cluster::{BOOT, SOON, done, only_qemu};
@@ -15,13 +15,13 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
     with_cluster(1, |cluster| async move {
         let client = cluster.client(0)?;
         let begun = Instant::now();
-        let willing = client.running(micro("willing", "")?).await?;
-        let mute = client.running(micro("mute", "micro.do=mute")?).await?;
+        let willing = client.create_running(micro("willing", "")?).await?;
+        let mute = client.create_running(micro("mute", "micro.do=mute")?).await?;
         let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
         client
             .until_vm(&willing.id, "the agent to answer", BOOT, answers)
             .await?;
-        measured("an agent answers after its VM was ordered", begun);
+        report_elapsed("an agent answers after its VM was ordered", begun);
 
         // A restart stops the guest gracefully first. The script of runbook 5 shows that a graceful stop works, too.
         let first = only_qemu(&cluster, &willing)?;
@@ -43,7 +43,7 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
         ensure!(client.get(&mute.id).await?.state() == State::Running, "it was touched");
         done(&client.stop(&mute.id, true).await?).context("forcing power off")?;
         done(&client.delete(&mute.id, false).await?)?;
-        cluster.until_no_debris(&client, SOON).await
+        cluster.until_no_leftovers(&client, SOON).await
     });
 }
 
@@ -72,7 +72,7 @@ async fn refuses(client: &Client, id: &str) -> Result<()> {
             "reboot" => vms.reboot_vm(reboot.clone()).await,
             _ => vms.restart_vm(restart.clone()).await,
         };
-        let took = measured(&format!("{action} of a VM with a silent agent is refused"), begun);
+        let took = report_elapsed(&format!("{action} of a VM with a silent agent is refused"), begun);
         is_agent_silent(answer.map(tonic::Response::into_inner)).with_context(|| action)?;
         ensure!(took < Duration::from_secs(20), "it took {took:?}");
     }

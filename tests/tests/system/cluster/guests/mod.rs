@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::Affinity;
-use plasmavmc_tests::lab::cluster::{Client, Cluster, code_and_reason, measured, micro, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{
+    Client, LoopbackCluster, code_and_reason, micro, report_elapsed, until, with_cluster,
+};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -16,7 +18,7 @@ use tokio::time::timeout;
 use super::{BOOT, SOON};
 
 /// Runs `plasmavmc guest` against the server that does not run the VM.
-async fn guest(cluster: &Cluster, words: &[&str], input: &[u8]) -> Result<Output> {
+async fn guest(cluster: &LoopbackCluster, words: &[&str], input: &[u8]) -> Result<Output> {
     let other = cluster.nodes().get(1).context("a second server")?;
     let mut command = Command::new(&cluster.programs().cli);
     command.args(["--server", &other.api, "guest"]).args(words);
@@ -34,7 +36,7 @@ async fn guest(cluster: &Cluster, words: &[&str], input: &[u8]) -> Result<Output
 }
 
 /// Checks the exit status, and that one of the outputs contains these words.
-async fn says(cluster: &Cluster, words: &[&str], status: i32, expected: &str) -> Result<()> {
+async fn says(cluster: &LoopbackCluster, words: &[&str], status: i32, expected: &str) -> Result<()> {
     let output = guest(cluster, words, b"").await?;
     let said = format!(
         "{}{}",
@@ -50,7 +52,7 @@ async fn says(cluster: &Cluster, words: &[&str], status: i32, expected: &str) ->
     Ok(())
 }
 
-async fn copies(cluster: &Cluster) -> Result<()> {
+async fn copies(cluster: &LoopbackCluster) -> Result<()> {
     let content: Vec<u8> = (0..300_000_u32).map(|number| (number % 251) as u8).collect();
     let file = cluster.directory().join("sent");
     std::fs::write(&file, &content)?;
@@ -76,7 +78,7 @@ async fn copies(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-async fn programs(cluster: &Cluster) -> Result<()> {
+async fn programs(cluster: &LoopbackCluster) -> Result<()> {
     let script = "cat; echo trouble >&2; exit 3";
     let ran = guest(cluster, &["exec", "inside", "--", "/bin/sh", "-c", script], b"\xff in").await?;
     let is_its_own = ran.status.code() == Some(3) && ran.stdout == b"\xff in" && ran.stderr == b"trouble\n";
@@ -114,7 +116,7 @@ async fn refusal(client: &Client) -> Result<(String, String)> {
     }
 }
 
-async fn no_way_to_shut_down(cluster: &Cluster, client: &Client) -> Result<()> {
+async fn no_way_to_shut_down(cluster: &LoopbackCluster, client: &Client) -> Result<()> {
     let shell = |script| ["exec", "inside", "--", "/bin/sh", "-c", script];
     says(cluster, &shell("mv /bin/shutdown /bin/poweroff /data"), 0, "").await?;
     says(
@@ -130,7 +132,7 @@ async fn no_way_to_shut_down(cluster: &Cluster, client: &Client) -> Result<()> {
     says(cluster, &["status", "inside"], 0, "requires systemd").await
 }
 
-async fn silence(cluster: &Cluster) -> Result<()> {
+async fn silence(cluster: &LoopbackCluster) -> Result<()> {
     says(cluster, &["exec", "inside", "--", "/bin/micro", "mute"], 0, "").await?;
     until("the agent to fall silent", SOON, async || {
         let status = says(cluster, &["status", "inside"], 1, "not responding").await;
@@ -139,7 +141,7 @@ async fn silence(cluster: &Cluster) -> Result<()> {
     .await?;
     let begun = Instant::now();
     says(cluster, &["exec", "inside", "--", "/bin/true"], 4, "AGENT_SILENT").await?;
-    let took = measured("a command in a guest with a silent agent is refused", begun);
+    let took = report_elapsed("a command in a guest with a silent agent is refused", begun);
     ensure!(took < Duration::from_secs(20), "it took {took:?}");
     says(cluster, &["doctor", "inside"], 1, "opened by a program").await?;
     says(cluster, &["ensure", "inside"], 1, "systemctl restart qemu-guest-agent").await
@@ -157,7 +159,7 @@ mod slow {
                 hosts: vec![cluster.nodes()[0].name.clone()],
                 ..Affinity::default()
             });
-            let vm = client.running(request).await?;
+            let vm = client.create_running(request).await?;
             let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
             client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
 

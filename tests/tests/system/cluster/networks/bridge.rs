@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::nic::Network;
 use plasmavmc_proto::api::{Affinity, Nic};
 use plasmavmc_tests::failover::{movable, running_leased, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{HostedCluster, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
@@ -18,25 +18,25 @@ use crate::cluster::{BOOT, SOON, done};
 const GUEST: &str = "10.9.0.1:80";
 const ANSWERS: Duration = Duration::from_secs(3);
 
-pub fn ip(cluster: &HostedCluster, host: usize, command: &str) -> Result<String> {
+pub fn ip(cluster: &NamespaceCluster, host: usize, command: &str) -> Result<String> {
     let run = || Command::new("ip").args(command.split(' ')).output();
-    let output = cluster.lab()[host].on_network(run)??;
+    let output = cluster.lab()[host].run_in_netns(run)??;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "ip {command}: {said}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// The numbers of the taps of a host. A tap that is made again gets another one, and its VM has lost it.
-fn taps(cluster: &HostedCluster, host: usize) -> Result<Vec<String>> {
+fn taps(cluster: &NamespaceCluster, host: usize) -> Result<Vec<String>> {
     let links = ip(cluster, host, "-oneline link")?;
     let numbers = links.lines().filter_map(|line| line.split_once(": pv"));
     Ok(numbers.map(|(number, _)| number.to_owned()).collect())
 }
 
 /// Reads what the guest serves to a host, as soon as it does: the id of its boot.
-pub async fn reads(cluster: &HostedCluster, host: usize) -> Result<String> {
+pub async fn reads(cluster: &NamespaceCluster, host: usize) -> Result<String> {
     let read = async || {
-        let socket = cluster.lab()[host].on_network(TcpSocket::new_v4)??;
+        let socket = cluster.lab()[host].run_in_netns(TcpSocket::new_v4)??;
         let mut stream = socket.connect(GUEST.parse()?).await?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
         let mut answer = String::new();
@@ -83,20 +83,20 @@ mod slow {
                 nic("net1", Network::Named("lan".to_owned())),
             ];
             let vm = running_leased(&client, request).await?;
-            let host = cluster.host_called(&vm.host)?;
+            let host = cluster.host_index(&vm.host)?;
             let first = taps(&cluster, host)?;
             ensure!(first.len() == 2, "{}", ip(&cluster, host, "link")?);
 
             cluster.server(host).context("a server")?.kill();
-            cluster.serve(host, &[])?;
-            cluster.until_whole(without, 3).await?;
+            cluster.start_server(host, &[])?;
+            cluster.until_formed(without, 3).await?;
             ensure!(taps(&cluster, host)? == first, "{}", ip(&cluster, host, "link")?);
             let still = client.get(&vm.id).await?;
             ensure!(still.pid == vm.pid, "{still:?}");
 
             cluster.lab()[host].power_cut()?;
             let moved = until_elsewhere(&cluster, without, &vm, SOON).await?;
-            let other = cluster.host_called(&moved.host)?;
+            let other = cluster.host_index(&moved.host)?;
             ensure!(other != without, "{moved:?}");
             ensure!(taps(&cluster, other)?.len() == 2, "{}", ip(&cluster, other, "link")?);
 

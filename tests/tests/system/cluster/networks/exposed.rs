@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, ExposedPort, HaPolicy, Nic, UpdateVmRequest, VmSpec, nic};
 use plasmavmc_tests::failover::{leader, leased_on, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{HostedCluster, bare, in_network, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare, micro_in_network, until, with_cluster};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -25,7 +25,7 @@ fn exposed() -> Vec<ExposedPort> {
 }
 
 /// Reads the first page of the guest through each of these hosts.
-async fn until_reached(cluster: &HostedCluster, hosts: &[usize]) -> Result<()> {
+async fn until_reached(cluster: &NamespaceCluster, hosts: &[usize]) -> Result<()> {
     for host in hosts {
         let address = SocketAddr::from((cluster.lab()[*host].ipv4(), PORT));
         until("the guest to answer", BOOT, async || page(address).await).await?;
@@ -97,7 +97,7 @@ mod slow {
             let mut request = CreateVmRequest {
                 affinity: None,
                 exposed_ports: exposed(),
-                ..in_network("web", cluster.name(victim), ("private", "10.90.1.20"), ":")?
+                ..micro_in_network("web", cluster.name(victim), ("private", "10.90.1.20"), ":")?
             };
             request.set_ha(HaPolicy::Auto);
             let vm = leased_on(&cluster, victim, request).await?;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{ConnectRequest, HaPolicy, ListNetworksRequest, Nic, connect_request, nic};
 use plasmavmc_tests::failover::{running_leased, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{Client, HostedCluster, micro, until};
+use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, micro, until};
 
 use super::bridge::{ip, reads};
 use crate::cluster::failover::on_hosts;
@@ -25,7 +25,7 @@ async fn until_offered(client: &Client, cards: &BTreeMap<String, String>) -> Res
 }
 
 /// Waits until a host has no link with this address: its network card accepts each address only once.
-async fn until_free(cluster: &HostedCluster, host: usize, mac: &str) -> Result<()> {
+async fn until_free(cluster: &NamespaceCluster, host: usize, mac: &str) -> Result<()> {
     let link = format!("link add link eth0 name probe address {mac} type macvlan mode bridge");
     ip(cluster, host, &link)?;
     until("the link of the VM to go", SOON, async || {
@@ -59,9 +59,11 @@ mod slow {
                 ..Nic::default()
             }];
             let vm = running_leased(&client, request).await?;
-            let host = cluster.host_called(&vm.host)?;
+            let host = cluster.host_index(&vm.host)?;
             let limit = ["vm", "update", "wired", "--set", "nics[net0].bandwidth_mb=10M"];
-            let (is_done, said) = cluster.runs(outside, &cluster.programs().cli, &limit, SOON).await?;
+            let (is_done, said) = cluster
+                .run_program(outside, &cluster.programs().cli, &limit, SOON)
+                .await?;
             ensure!(is_done && said.contains("pending until the next start"), "{said}");
             let served = reads(&cluster, outside).await?;
             let request = ConnectRequest {
@@ -77,8 +79,8 @@ mod slow {
             );
 
             cluster.server(host).context("a server")?.kill();
-            cluster.serve(host, &[])?;
-            cluster.until_whole(outside, 3).await?;
+            cluster.start_server(host, &[])?;
+            cluster.until_formed(outside, 3).await?;
             ensure!(reads(&cluster, outside).await? == served, "the guest has booted again");
 
             cluster.lab()[host].power_cut()?;
@@ -86,11 +88,11 @@ mod slow {
             ensure!(reads(&cluster, outside).await? != served, "another boot says the same");
 
             let stop = client.stop(&vm.id, false).await?;
-            done(&client.until_ended(&stop.id, BOOT).await?)?;
+            done(&client.until_finished(&stop.id, BOOT).await?)?;
             client.until_state(&vm.id, State::Stopped, SOON).await?;
             let nics = vm.spec.unwrap_or_default().nics;
             let mac = &nics.first().context("no card")?.mac;
-            for host in [host, cluster.host_called(&moved.host)?] {
+            for host in [host, cluster.host_index(&moved.host)?] {
                 until_free(&cluster, host, mac).await?;
             }
             Ok(())

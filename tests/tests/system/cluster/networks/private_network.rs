@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{ConnectRequest, CreateNetworkRequest, Network, connect_request};
-use plasmavmc_tests::lab::cluster::{Client, in_network, until};
+use plasmavmc_tests::lab::cluster::{Client, micro_in_network, until};
 
 use super::bridge::ip;
 use crate::cluster::failover::on_hosts;
@@ -29,10 +29,10 @@ fn guests_reach_their_private_network_on_all_hosts_and_no_other_one() {
         client.networks().create_network(request).await?;
 
         let (one, two) = ("10.90.1.20", "10.90.1.21");
-        let request = in_network("one", cluster.name(0), ("private", one), &asks(two))?;
-        client.running(request).await?;
-        let request = in_network("two", cluster.name(1), ("private", two), &asks(one))?;
-        client.running(request).await?;
+        let request = micro_in_network("one", cluster.name(0), ("private", one), &asks(two))?;
+        client.create_running(request).await?;
+        let request = micro_in_network("two", cluster.name(1), ("private", two), &asks(one))?;
+        client.create_running(request).await?;
         for asked in 0..2 {
             let client = cluster.client(asked)?;
             for (guest, other) in [("one", "two"), ("two", "one")] {
@@ -47,8 +47,8 @@ fn guests_reach_their_private_network_on_all_hosts_and_no_other_one() {
         }
 
         // It is on the same host as the guest that it asks, so only rules keep them apart.
-        let request = in_network("stranger", cluster.name(0), ("blue", "10.90.2.20"), &asks(one))?;
-        client.running(request).await?;
+        let request = micro_in_network("stranger", cluster.name(0), ("blue", "10.90.2.20"), &asks(one))?;
+        client.create_running(request).await?;
         until("the stranger to ask in vain", BOOT, async || {
             page(&client, "stranger", "asked").await
         })
@@ -68,7 +68,7 @@ fn a_restarted_server_removes_networks_that_no_vm_on_its_host_needs_any_more() {
         std::fs::create_dir_all(&state)?;
         std::fs::write(state.join("rules.nft"), "")?;
         ip(&cluster, 0, "link add pn7 type bridge")?;
-        cluster.serve(0, &[])?;
+        cluster.start_server(0, &[])?;
         until("the network to be removed", SOON, async || {
             let left = ip(&cluster, 0, "-brief link show type bridge")?;
             ensure!(!left.contains("pn7"), "{left}");
@@ -131,16 +131,22 @@ mod slow {
         on_hosts(1, |cluster, _| async move {
             let client = cluster.client(0)?;
             let (victim, thief) = ("10.90.1.20", "10.90.1.21");
-            let request = in_network("victim", cluster.name(0), ("private", victim), ":")?;
-            let card = client.running(request).await?.spec.unwrap_or_default().nics.pop();
+            let request = micro_in_network("victim", cluster.name(0), ("private", victim), ":")?;
+            let card = client
+                .create_running(request)
+                .await?
+                .spec
+                .unwrap_or_default()
+                .nics
+                .pop();
             let mac = card.context("the victim has no card")?.mac;
-            let request = in_network(
+            let request = micro_in_network(
                 "thief",
                 cluster.name(0),
                 ("private", thief),
                 &steals(thief, victim, &mac),
             )?;
-            client.running(request).await?;
+            client.create_running(request).await?;
 
             let boot = until("the victim to answer", BOOT, async || page(&client, "victim", "").await).await?;
             let reached_as = until("the thief to be itself again", BOOT, async || {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::cluster::{HostedCluster, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
 use plasmavmc_tests::lab::hosts::Program;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -34,29 +34,29 @@ exec "$@"
 "#;
 
 /// Arguments of `unshare` for a command of the server's program on this host.
-fn arguments(cluster: &HostedCluster, host: usize, command: &str) -> Vec<String> {
+fn arguments(cluster: &NamespaceCluster, host: usize, command: &str) -> Vec<String> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let etc = text(&cluster.lab()[host].disk().join("etc"));
     let (server, dir) = (text(&cluster.programs().server), text(&cluster.dir(host)));
     let own = ["--mount", "bash", "-c", OWN_FILES, &etc];
-    let api = cluster.api(host);
+    let api = cluster.api_address(host);
     let told = [server.as_str(), "--dir", &dir, "--listen", &api, command];
     own.iter().chain(&told).map(|word| (*word).to_owned()).collect()
 }
 
-async fn runs(cluster: &HostedCluster, host: usize, command: &str) -> Result<(bool, String)> {
+async fn runs(cluster: &NamespaceCluster, host: usize, command: &str) -> Result<(bool, String)> {
     let arguments = arguments(cluster, host, command);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    cluster.runs(host, Path::new("unshare"), &arguments, SOON).await
+    cluster.run_program(host, Path::new("unshare"), &arguments, SOON).await
 }
 
 /// The addresses and routes of a host.
-fn network(cluster: &HostedCluster, host: usize) -> Result<String> {
+fn network(cluster: &NamespaceCluster, host: usize) -> Result<String> {
     Ok(ip(cluster, host, "-brief address")? + &ip(cluster, host, "route")?)
 }
 
 /// The file from which the host sets up its network at boot.
-fn interfaces(cluster: &HostedCluster, host: usize) -> Result<String> {
+fn interfaces(cluster: &NamespaceCluster, host: usize) -> Result<String> {
     let file = cluster.lab()[host].disk_from_outside().join("etc/network/interfaces");
     std::fs::read_to_string(&file).with_context(|| file.display().to_string())
 }
@@ -68,9 +68,9 @@ struct Connection {
 }
 
 impl Connection {
-    async fn open(cluster: &HostedCluster, host: usize) -> Result<Self> {
+    async fn open(cluster: &NamespaceCluster, host: usize) -> Result<Self> {
         let listener = TcpListener::bind((GATEWAY, 0)).await?;
-        let socket = cluster.lab()[host].on_network(TcpSocket::new_v4)??;
+        let socket = cluster.lab()[host].run_in_netns(TcpSocket::new_v4)??;
         let (host, (other, _)) = tokio::try_join!(socket.connect(listener.local_addr()?), listener.accept())?;
         Ok(Self { host, other })
     }
@@ -104,7 +104,7 @@ fn a_host_gets_a_bridge_and_gives_it_back_and_its_connections_stay() {
         ensure!(ports.starts_with("eth0"), "{ports}");
         let stored = interfaces(&cluster, host)?;
         ensure!(stored.starts_with("auto br0\niface br0 inet dhcp\n"), "{stored}");
-        cluster.until_whole(0, 3).await?;
+        cluster.until_formed(0, 3).await?;
 
         let (is_done, said) = runs(&cluster, host, "remove-bridge").await?;
         ensure!(is_done && said.contains("restored the addresses of eth0"), "{said}");
@@ -117,7 +117,7 @@ fn a_host_gets_a_bridge_and_gives_it_back_and_its_connections_stay() {
 
 #[test]
 fn without_contact_the_old_network_comes_back_also_if_the_command_is_killed() {
-    let cluster = HostedCluster::build(1).unwrap();
+    let cluster = NamespaceCluster::build(1).unwrap();
     let outcome = cluster.run(async || {
         ip(&cluster, 0, &format!("route add default via {SILENT}"))?;
         let before = network(&cluster, 0)?;

@@ -6,37 +6,39 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use plasmavmc_tests::failover::watched;
-use plasmavmc_tests::lab::cluster::{HostedCluster, PUBLISHER, Publisher, micro, offer, small_images};
+use plasmavmc_tests::lab::cluster::{
+    NamespaceCluster, PUBLISHER_ADDRESS, Publisher, catalogue_entry, micro, small_images,
+};
 use plasmavmc_tests::snapshots::script;
 
 const FUNCTIONS: &str = r#"
-create() { plasmavmc vm create --vcpus 1 --memory 64M --agent none --copies 1 "$@"; }
+create() { plasmavmc vm create --vcpus 1 --memory 64M --agent none --replicas 1 "$@"; }
 delete() { for vm; do plasmavmc vm delete "$vm" --force --yes || [[ $? == 3 ]]; done; }
 is() { for vm in "${@:2}"; do says "^state +$1" plasmavmc vm get "$vm"; done; }
 idle() { says 'no operations in progress' plasmavmc op list; }
 "#;
 
-async fn run(cluster: &HostedCluster, host: usize, text: &str) -> Result<String> {
+async fn run(cluster: &NamespaceCluster, host: usize, text: &str) -> Result<String> {
     script(cluster, host, &format!("{FUNCTIONS}{text}")).await
 }
 
 /// Runs a test on hosts with failpoints, whose catalogue has the image `tiny`.
-fn with_hosts(hosts: usize, test: impl AsyncFnOnce(Arc<HostedCluster>) -> Result<()> + Send) {
-    let cluster =
-        HostedCluster::build_with_images(hosts, &offer("tiny", "tiny.qcow2")).and_then(HostedCluster::with_failpoints);
+fn with_hosts(hosts: usize, test: impl AsyncFnOnce(Arc<NamespaceCluster>) -> Result<()> + Send) {
+    let cluster = NamespaceCluster::build_with_images(hosts, &catalogue_entry("tiny", "tiny.qcow2"))
+        .and_then(NamespaceCluster::with_failpoints);
     watched(cluster, &[], |cluster, _| async move {
         let files = small_images(cluster.lab().directory(), &["tiny"])?;
-        let _publisher = Publisher::start(&files, PUBLISHER).await?;
+        let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
         test(cluster).await
     });
 }
 
 /// Boots a guest with a disk that can be patched.
-async fn boot_guest(cluster: &HostedCluster, name: &str) -> Result<()> {
+async fn boot_guest(cluster: &NamespaceCluster, name: &str) -> Result<()> {
     std::fs::write(cluster.lab().directory().join("apt.sh"), include_str!("apt.sh"))?;
     cluster
         .client(0)?
-        .running(super::snapshots::with_disk(name, "default")?)
+        .create_running(super::snapshots::with_disk(name, "default")?)
         .await?;
     run(
         cluster,

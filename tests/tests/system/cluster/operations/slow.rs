@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use plasmavmc_proto::api::ListOperationsRequest;
 use plasmavmc_proto::api::operation::State;
-use plasmavmc_tests::lab::cluster::HostedCluster;
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
 
 use super::{boot_guest, run, with_hosts};
 
@@ -209,14 +209,14 @@ const MIGRATIONS: &[Case] = &[
     },
 ];
 
-async fn restart(cluster: &HostedCluster, env: &[(&str, &str)]) -> Result<()> {
+async fn restart(cluster: &NamespaceCluster, env: &[(&str, &str)]) -> Result<()> {
     cluster.server(0).context("a server")?.kill();
-    cluster.serve_with(0, &[], env)?;
-    cluster.until_whole(0, cluster.lab().hosts().len()).await
+    cluster.start_server_with_env(0, &[], env)?;
+    cluster.until_formed(0, cluster.lab().hosts().len()).await
 }
 
 /// Returns whether the server died, which it does not once `step` is beyond the last one.
-async fn crash_at(cluster: &HostedCluster, case: &Case, step: u32) -> Result<bool> {
+async fn crash_at(cluster: &NamespaceCluster, case: &Case, step: u32) -> Result<bool> {
     run(cluster, 0, case.prepare).await?;
     restart(cluster, &[(FAILPOINT_ENV, &format!("engine-after:{step}"))]).await?;
     let command = format!(
@@ -261,7 +261,7 @@ async fn crash_at(cluster: &HostedCluster, case: &Case, step: u32) -> Result<boo
     Ok(has_died)
 }
 
-async fn crash_at_each_step(cluster: &HostedCluster, setup: &str, cases: &[Case]) -> Result<()> {
+async fn crash_at_each_step(cluster: &NamespaceCluster, setup: &str, cases: &[Case]) -> Result<()> {
     run(cluster, 0, &format!("{INVENTORY}\n{setup}\ninventory >before")).await?;
     'cases: for case in cases {
         for step in 1..=MAX_STEPS {
@@ -331,11 +331,11 @@ fn backups() {
 /// two processes, so the sampler cannot watch this test.
 #[test]
 fn migrations() -> Result<()> {
-    let cluster = HostedCluster::build_mortal(3)?;
+    let cluster = NamespaceCluster::build_with_failpoints(3)?;
     cluster.run(async || {
         cluster.form().await?;
         run(&cluster, 0, "plasmavmc host drain h1").await?;
-        cluster.client(0)?.running(super::micro("guest", "")?).await?;
+        cluster.client(0)?.create_running(super::micro("guest", "")?).await?;
         crash_at_each_step(&cluster, "create a --prefer-host h2", MIGRATIONS).await
     })
 }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::cluster::{Cluster, run_tool, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, run_tool, with_cluster};
 
 use super::disks::typed;
 
 /// The only file of a volume with this name, on any host.
-fn volume(cluster: &Cluster, name: &str) -> Result<PathBuf> {
+fn volume(cluster: &LoopbackCluster, name: &str) -> Result<PathBuf> {
     let pools = cluster.nodes().iter().map(|node| node.pool("default"));
     let files = pools
         .filter_map(|pool| std::fs::read_dir(pool).ok())

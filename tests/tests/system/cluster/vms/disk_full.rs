@@ -9,16 +9,18 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Affinity, DiskCache, Vm};
 use plasmavmc_tests::failover::guests::{read, until_counted, writing};
-use plasmavmc_tests::lab::cluster::{Client, HostedCluster, SHARED_POOL, bare, code_and_reason, measured, until};
-use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::lab::cluster::{
+    Client, NamespaceCluster, SHARED_POOL, bare, code_and_reason, report_elapsed, until,
+};
+use plasmavmc_tests::lab::hosts::HostDiskKind;
 use tonic::{Code, Status};
 
 use crate::cluster::{BOOT, SOON, done};
 
-const DISK: DiskPlan = DiskPlan::Limited { mib: 160 };
+const DISK: HostDiskKind = HostDiskKind::Limited { mib: 160 };
 
-fn with_full_disks(hosts: usize, test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
-    let cluster = HostedCluster::build_with(hosts, DISK).unwrap();
+fn with_full_disks(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
+    let cluster = NamespaceCluster::build_with(hosts, DISK).unwrap();
     let outcome = cluster.run(|| async {
         cluster.form().await?;
         test(&cluster).await
@@ -32,7 +34,7 @@ fn with_full_disks(hosts: usize, test: impl AsyncFnOnce(&HostedCluster) -> Resul
 fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
     with_full_disks(1, async |cluster| {
         let client = cluster.client(0)?;
-        let kept = client.running(bare("kept")).await?;
+        let kept = client.create_running(bare("kept")).await?;
         let qemus = cluster.qemus(0);
         cluster.lab()[0].fill_disk()?;
         let mut attempts = 0;
@@ -60,7 +62,7 @@ fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
             client.create(request.clone()).await
         })
         .await?;
-        measured("a VM is accepted after there is room", freed);
+        report_elapsed("a VM is accepted after there is room", freed);
         client.until_state(&created.id, State::Stopped, SOON).await?;
         let back = client.until_state(&kept.id, State::Running, SOON).await?;
         ensure!(back.pid == kept.pid, "{back:?}");
@@ -78,7 +80,7 @@ const WANTED_MB: u64 = 60;
 
 #[test]
 fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
-    let cluster = HostedCluster::build_with_pool(1, DiskPlan::Limited { mib: 400 }).unwrap();
+    let cluster = NamespaceCluster::build_with_pool(1, HostDiskKind::Limited { mib: 400 }).unwrap();
     let outcome = cluster.run(async || {
         cluster.form().await?;
         let client = cluster.client(0)?;
@@ -87,13 +89,13 @@ fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
         let taken = free_mb(disk)?.checked_sub(ROOM_MB).context("the disk is too small")?;
         std::fs::write(&beside, vec![0xa5_u8; usize::try_from(taken << 20)?])?;
         let elsewhere = writing("elsewhere", "count-disk", SHARED_POOL, 8)?;
-        let elsewhere = client.running(elsewhere).await?;
+        let elsewhere = client.create_running(elsewhere).await?;
         let mut request = writing("fills", "fill-disk", "default", WANTED_MB)?;
         // Direct I/O on a tmpfs does not work with every kernel.
         request.disks[0].set_cache(DiskCache::Writeback);
         let mut late = bare("late");
         late.disks.clone_from(&request.disks);
-        let fills = client.running(request).await?;
+        let fills = client.create_running(request).await?;
         let paused = client.until_vm(&fills.id, "it to wait", BOOT, is_paused).await?;
         println!("measured: {} MiB are left: {}", free_mb(disk)?, paused.reason);
         until_warned(&client).await?;
@@ -109,13 +111,13 @@ fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
 
         // The restarted server knows why the VM is paused.
         cluster.server(0).context("a server")?.kill();
-        cluster.serve(0, &[])?;
-        cluster.until_whole(0, 1).await?;
+        cluster.start_server(0, &[])?;
+        cluster.until_formed(0, 1).await?;
         client.until_vm(&fills.id, "it to wait still", SOON, is_paused).await?;
         let freed = Instant::now();
         std::fs::remove_file(&beside)?;
         client.until_state(&fills.id, State::Running, SOON).await?;
-        measured("a VM that waited for room goes on", freed);
+        report_elapsed("a VM that waited for room goes on", freed);
         let image = disk.join(format!("plasmavmc/pools/default/fills.{}", fills.id));
         until_written(&image).await?;
         client.until_state(&late.id, State::Running, SOON).await?;
@@ -172,7 +174,7 @@ mod slow {
         with_full_disks(3, async |cluster| {
             let asked = cluster.client(0)?;
             let leader = asked.status().await?.leader;
-            let full = cluster.host_called(&leader)?;
+            let full = cluster.host_index(&leader)?;
             let others = (0..3).filter(|host| *host != full);
             let others = others
                 .map(|host| cluster.client(host))
@@ -185,7 +187,7 @@ mod slow {
                 answer => Err(format!("{answer:?}")),
             })
             .await?;
-            measured("another host leads after the leader's disk was full", began);
+            report_elapsed("another host leads after the leader's disk was full", began);
             let mut request = bare("elsewhere");
             request.request_id = "elsewhere".to_owned();
             // The host with the full disk has no space for QEMU's files either.
@@ -203,10 +205,10 @@ mod slow {
             .await;
             let created = created?;
             other.until_state(&created.id, State::Running, SOON).await?;
-            measured("a VM runs after the leader's disk was full", began);
+            report_elapsed("a VM runs after the leader's disk was full", began);
             cluster.lab()[full].free_disk()?;
             for host in 0..3 {
-                cluster.until_whole(host, 3).await?;
+                cluster.until_formed(host, 3).await?;
             }
             done(&cluster.client(full)?.delete(&created.id, true).await?)?;
             Ok(())
@@ -216,7 +218,7 @@ mod slow {
 
 #[test]
 fn an_upload_ends_when_others_have_taken_its_room() {
-    crate::cluster::snapshots::with(HostedCluster::build(1), async |cluster| {
+    crate::cluster::snapshots::with(NamespaceCluster::build(1), async |cluster| {
         let steps = r#"
         cp -a $POOL pool; mount -t tmpfs -o size=1700M pool $POOL; cp -a pool/. $POOL; truncate -s 600M big.raw
         plasmavmc image import big.raw >said 2>&1 & upload=$!

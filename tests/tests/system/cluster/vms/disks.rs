@@ -6,19 +6,19 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::cluster::{Cluster, micro, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, micro, until, with_cluster};
 
 use crate::cluster::{BOOT, SOON, only_qemu};
 
 /// The limit for one command, including everything that it waits for.
-const TYPED_WITHIN: Duration = Duration::from_secs(60);
+const TYPED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command, and returns its complete output.
-pub async fn typed(cluster: &Cluster, line: &str) -> Result<String> {
+pub async fn typed(cluster: &LoopbackCluster, line: &str) -> Result<String> {
     let mut command = tokio::process::Command::new(&cluster.programs().cli);
     command.args(["--server", &cluster.addresses()]).args(line.split(' '));
     let out = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let out = tokio::time::timeout(TYPED_WITHIN, out)
+    let out = tokio::time::timeout(TYPED_TIMEOUT, out)
         .await
         .context(line.to_owned())??;
     let said = String::from_utf8([out.stdout, out.stderr].concat())?;
@@ -69,7 +69,7 @@ fn disks_that_are_kept_are_given_to_another_vm_by_what_was_printed() {
 fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
     with_cluster(1, |cluster| async move {
         let client = cluster.client(0)?;
-        let vm = client.running(micro("plugs", "")?).await?;
+        let vm = client.create_running(micro("plugs", "")?).await?;
         let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
         client.until_vm(&vm.id, "its agent to answer", BOOT, answers).await?;
         let qemu = only_qemu(&cluster, &vm)?;
@@ -114,7 +114,7 @@ fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
 }
 
 /// What `volume list` prints about a volume, column by column.
-async fn listed(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
+async fn listed(cluster: &LoopbackCluster, volume: &str) -> Result<Vec<String>> {
     let printed = typed(cluster, "volume list").await?;
     let mut rows = printed
         .lines()
@@ -130,12 +130,12 @@ fn volumes_that_no_vm_has_any_more_are_shown_with_their_past_and_can_be_deleted(
             "vm create --vcpus 1 --memory 64M --agent none",
             "--disk pool=default,size=8M",
         );
-        typed(&cluster, &format!("{create} web --protected {disk} {disk}")).await?;
+        typed(&cluster, &format!("{create} web --deletion-protection {disk} {disk}")).await?;
         typed(&cluster, &format!("{create} old {disk}")).await?;
         typed(&cluster, "vm delete old --force --yes --keep-disks").await?;
         let refused = typed(&cluster, "vm delete web --force --yes").await;
         let refused = format!("{:#}", refused.err().context("it is protected")?);
-        ensure!(refused.contains("vm update web --unprotected"), "{refused}");
+        ensure!(refused.contains("vm update web --no-deletion-protection"), "{refused}");
 
         let kept = listed(&cluster, "old-disk0.").await?;
         ensure!(kept[3] == "8M" && kept[5..8] == ["kept", "from", "old,"], "{kept:?}");
@@ -156,7 +156,7 @@ fn volumes_that_no_vm_has_any_more_are_shown_with_their_past_and_can_be_deleted(
         typed(&cluster, "vm update web --disk pool=default,volume=web-disk1,size=8M").await?;
         let new = listed(&cluster, "web-disk1").await?;
         ensure!(new[5..] == ["web", "(disk1)"], "{new:?}");
-        typed(&cluster, "vm update web --unprotected").await?;
+        typed(&cluster, "vm update web --no-deletion-protection").await?;
         typed(&cluster, "vm delete web --force --yes").await?;
         Ok(())
     });

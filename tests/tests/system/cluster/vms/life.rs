@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{PauseVmRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, Vm};
-use plasmavmc_tests::lab::cluster::{Client, bare, measured, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, bare, report_elapsed, with_cluster};
 
 use crate::cluster::{SOON, done, only_qemu};
 
@@ -15,8 +15,11 @@ fn a_vm_is_created_through_any_node_and_seen_alike_from_all() {
         let mut created = Vec::new();
         for node in cluster.nodes() {
             let begun = Instant::now();
-            let vm = node.client()?.running(bare(&format!("through-{}", node.name))).await?;
-            measured(&format!("created through {}, runs on {}", node.name, vm.host), begun);
+            let vm = node
+                .client()?
+                .create_running(bare(&format!("through-{}", node.name)))
+                .await?;
+            report_elapsed(&format!("created through {}, runs on {}", node.name, vm.host), begun);
             created.push(vm);
         }
         for node in cluster.nodes() {
@@ -40,8 +43,8 @@ fn a_vm_is_created_through_any_node_and_seen_alike_from_all() {
                 vm.name,
                 vm.pid
             );
-            let host = cluster.node_called(&vm.host)?;
-            let there = cluster.site().qemus(host.dir());
+            let host = cluster.node_by_name(&vm.host)?;
+            let there = cluster.sandbox().qemus(host.dir());
             ensure!(
                 there.iter().any(|other| other.as_raw_pid() == pid),
                 "not on {}",
@@ -79,7 +82,7 @@ fn a_vm_goes_through_its_life_and_leaves_nothing() {
         let [a, b, c] = clients.as_slice() else {
             anyhow::bail!("three nodes");
         };
-        let vm = a.running(bare("life")).await?;
+        let vm = a.create_running(bare("life")).await?;
         let id = vm.id.clone();
         let first = only_qemu(&cluster, &vm)?;
 
@@ -119,7 +122,7 @@ fn a_vm_goes_through_its_life_and_leaves_nothing() {
         done(&b.stop(&id, true).await?)?;
         let stopped = c.until_state(&id, State::Stopped, SOON).await?;
         ensure!(
-            !stopped.power_on && cluster.site().qemus_of(&id).is_empty(),
+            !stopped.power_on && cluster.sandbox().vm_qemus(&id).is_empty(),
             "{stopped:?}"
         );
         done(&c.stop(&id, true).await?).context("stopping what is stopped")?;
@@ -135,6 +138,6 @@ fn a_vm_goes_through_its_life_and_leaves_nothing() {
                 .is_err_and(|status| status.code() == tonic::Code::NotFound),
             "{gone:?}"
         );
-        cluster.until_no_debris(c, SOON).await
+        cluster.until_no_leftovers(c, SOON).await
     });
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{RestartPolicy, Vm};
-use plasmavmc_tests::lab::cluster::{Client, Cluster, bare, measured, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, LoopbackCluster, bare, report_elapsed, with_cluster};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{SOON, done, only_qemu};
@@ -19,7 +19,7 @@ fn a_killed_qemu_is_told_at_once_and_started_again() {
             .map(|node| node.client())
             .collect::<Result<Vec<_>>>()?;
         let first = clients.first().context("three")?;
-        let vm = first.running(bare("phoenix")).await?;
+        let vm = first.create_running(bare("phoenix")).await?;
         let pid = only_qemu(&cluster, &vm)?;
         let killed = kill(pid)?;
         for client in &clients {
@@ -29,20 +29,20 @@ fn a_killed_qemu_is_told_at_once_and_started_again() {
                 })
                 .await?;
         }
-        measured("all nodes know that a QEMU was killed", killed);
+        report_elapsed("all nodes know that a QEMU was killed", killed);
         let again = first
             .until_vm(&vm.id, "it to run again", SOON, |seen| {
                 seen.state() == State::Running && seen.pid != vm.pid
             })
             .await?;
-        measured("it runs again", killed);
+        report_elapsed("it runs again", killed);
         ensure!(again.host == vm.host && again.last_exit.contains('9'), "{again:?}");
         only_qemu(&cluster, &again)?;
         Ok(())
     });
 }
 
-async fn crash_until_failed(cluster: &Cluster, client: &Client, vm: &Vm) -> Result<Vm> {
+async fn crash_until_failed(cluster: &LoopbackCluster, client: &Client, vm: &Vm) -> Result<Vm> {
     let mut crashes = 0;
     let mut last = vm.pid;
     let begun = Instant::now();
@@ -56,7 +56,7 @@ async fn crash_until_failed(cluster: &Cluster, client: &Client, vm: &Vm) -> Resu
             })
             .await?;
         if seen.state() == State::Failed {
-            measured(&format!("given up after {crashes} crashes"), begun);
+            report_elapsed(&format!("given up after {crashes} crashes"), begun);
             ensure!(crashes == 3, "two restarts were allowed, {crashes} crashes were seen");
             return Ok(seen);
         }
@@ -85,10 +85,10 @@ mod slow {
                 tries: 2,
                 window_s: 600,
             });
-            let vm = client.running(request).await?;
+            let vm = client.create_running(request).await?;
             let failed = crash_until_failed(&cluster, &client, &vm).await?;
             ensure!(!failed.reason.is_empty(), "it does not say why: {failed:?}");
-            ensure!(cluster.site().qemus_of(&vm.id).is_empty(), "a failed VM runs");
+            ensure!(cluster.sandbox().vm_qemus(&vm.id).is_empty(), "a failed VM runs");
             let explained = client
                 .vms()
                 .explain_vm(plasmavmc_proto::api::ExplainVmRequest { id: vm.id.clone() })
@@ -98,7 +98,7 @@ mod slow {
             done(&client.start(&vm.id).await?)?;
             client.until_state(&vm.id, State::Running, SOON).await?;
             done(&client.delete(&vm.id, true).await?)?;
-            cluster.until_no_debris(&client, SOON).await
+            cluster.until_no_leftovers(&client, SOON).await
         });
     }
 }

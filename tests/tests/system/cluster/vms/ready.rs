@@ -5,7 +5,7 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
     CreateVmRequest, Dependency, DependencyReached, ExecInGuestRequest, ExplainVmRequest, ReadyWhen, Vm, exec_end,
 };
-use plasmavmc_tests::lab::cluster::{Client, bare, in_network, until};
+use plasmavmc_tests::lab::cluster::{Client, bare, micro_in_network, until};
 
 use crate::cluster::failover::on_hosts;
 use crate::cluster::{BOOT, SOON, done};
@@ -63,9 +63,9 @@ mod slow {
                     port: 5432,
                     ..ReadyWhen::default()
                 }),
-                ..in_network("db", cluster.name(0), ("private", "10.90.1.20"), ":")?
+                ..micro_in_network("db", cluster.name(0), ("private", "10.90.1.20"), ":")?
             };
-            let db = client.running(request).await?;
+            let db = client.create_running(request).await?;
             let closed = "port 5432 of VM db, which is not accepting connections yet";
             let web = waiting(&client, "web", &db, closed).await?;
             let answers = |vm: &Vm| vm.agent == "responding";
@@ -76,7 +76,7 @@ mod slow {
             client.until_state(&web.id, State::Running, SOON).await?;
 
             let update = ["vm", "update", "db", "--ready-when", "script:test -e /run/up"];
-            let (is_done, said) = cluster.runs(0, &cluster.programs().cli, &update, SOON).await?;
+            let (is_done, said) = cluster.run_program(0, &cluster.programs().cli, &update, SOON).await?;
             ensure!(is_done, "{said}");
             let shop = waiting(
                 &client,
@@ -93,10 +93,10 @@ mod slow {
             // It was ready in this boot, so a new server does not ask again.
             in_db(&client, "/bin/rm", &["/run/up"]).await?;
             cluster.server(0).context("a server")?.kill();
-            cluster.serve(0, &[])?;
-            cluster.until_whole(0, 1).await?;
+            cluster.start_server(0, &[])?;
+            cluster.until_formed(0, 1).await?;
             let client = cluster.client(0)?;
-            client.running(needing("late", &db)).await?;
+            client.create_running(needing("late", &db)).await?;
             let still = client.get(&db.id).await?;
             ensure!(still.ready_since_ms == ready, "{still:?}");
 

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::Display;
-use plasmavmc_tests::lab::cluster::{Cluster, bare, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, bare, with_cluster};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -14,7 +14,7 @@ use super::disks::typed;
 use crate::cluster::SOON;
 
 /// What a VNC program hears first from the VM `seen`, if the command asks this server.
-async fn greeting(cluster: &Cluster, server: &str) -> Result<[u8; 12]> {
+async fn greeting(cluster: &LoopbackCluster, server: &str) -> Result<[u8; 12]> {
     let mut command = Command::new(&cluster.programs().cli);
     let command = command
         .args(["--server", server, "vm", "screen", "seen"])
@@ -41,14 +41,14 @@ fn a_vnc_program_sees_the_screen_of_a_vm_through_every_server() {
         let client = cluster.client(0)?;
         let mut request = bare("seen");
         request.set_display(Display::Vnc);
-        client.running(request).await?;
+        client.create_running(request).await?;
         for node in cluster.nodes() {
             let greeting = timeout(SOON, greeting(&cluster, &node.api)).await;
             let greeting = greeting.with_context(|| format!("no greeting through {}", node.name))??;
             ensure!(greeting == *b"RFB 003.008\n", "{greeting:?} through {}", node.name);
         }
 
-        client.running(bare("blind")).await?;
+        client.create_running(bare("blind")).await?;
         let refused = typed(&cluster, "vm screen blind")
             .await
             .err()

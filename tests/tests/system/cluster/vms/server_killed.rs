@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::host;
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_tests::lab::cluster::{Cluster, bare, code_and_reason, measured, micro, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{
+    LoopbackCluster, bare, code_and_reason, micro, report_elapsed, until, with_cluster,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::Code;
 use tonic_types::StatusExt;
@@ -16,9 +18,9 @@ use crate::cluster::{BOOT, SOON, done, only_qemu};
 fn a_killed_server_is_noticed_its_vms_run_on_and_are_adopted() {
     with_cluster(3, |cluster| async move {
         let first = cluster.client(0)?;
-        let vm = first.running(bare("survivor")).await?;
+        let vm = first.create_running(bare("survivor")).await?;
         let pid = only_qemu(&cluster, &vm)?;
-        let owner = cluster.node_called(&vm.host)?;
+        let owner = cluster.node_by_name(&vm.host)?;
 
         let killed = owner.kill();
         for other in cluster.others(owner) {
@@ -29,26 +31,26 @@ fn a_killed_server_is_noticed_its_vms_run_on_and_are_adopted() {
                 .with_context(|| format!("asking {}", other.name))?;
             ensure!(seen.id == vm.id && seen.host == vm.host, "{seen:?}");
         }
-        measured("the others answer after a server was killed", killed);
+        report_elapsed("the others answer after a server was killed", killed);
         let other = cluster.others(owner).first().context("another")?.client()?;
         cluster
-            .until_host(&other, &owner.name, host::State::Fenced, SOON)
+            .until_host_state(&other, &owner.name, host::State::Fenced, SOON)
             .await?;
-        measured("a host whose server was killed is given up", killed);
+        report_elapsed("a host whose server was killed is given up", killed);
         let unknown = other.until_state(&vm.id, State::Unknown, SOON).await?;
-        ensure!(unknown.last_heard_ms > 0, "{unknown:?}");
+        ensure!(unknown.heartbeat_age_ms > 0, "{unknown:?}");
         ensure!(only_qemu(&cluster, &vm)? == pid, "its QEMU does not run on");
 
         let started = cluster.restart(owner, &[])?;
         let client = owner.client()?;
         let seen = client.until_state(&vm.id, State::Running, SOON).await?;
-        measured("a restarted server has adopted its VM", started);
+        report_elapsed("a restarted server has adopted its VM", started);
         ensure!(seen.pid == vm.pid && only_qemu(&cluster, &vm)? == pid, "{seen:?}");
         // It is really adopted: the server can still control it.
         done(&other.stop(&vm.id, true).await?)?;
-        ensure!(cluster.site().qemus_of(&vm.id).is_empty());
+        ensure!(cluster.sandbox().vm_qemus(&vm.id).is_empty());
         done(&other.delete(&vm.id, false).await?)?;
-        cluster.until_no_debris(&other, SOON).await
+        cluster.until_no_leftovers(&other, SOON).await
     });
 }
 
@@ -65,7 +67,7 @@ fn what_happened_while_a_server_was_away_is_true_after_it_came_back() {
                 never: true,
                 ..Default::default()
             });
-            vms.push(client.running(request).await?);
+            vms.push(client.create_running(request).await?);
         }
         let [stays, dies, obeys] = vms.as_slice() else {
             anyhow::bail!("three");
@@ -75,13 +77,13 @@ fn what_happened_while_a_server_was_away_is_true_after_it_came_back() {
         node.kill();
         kill_process(victim, Signal::KILL)?;
         let started = cluster.restart(node, &[])?;
-        cluster.until_serves(node).await?;
+        cluster.until_serving(node).await?;
         let failed = client
             .until_vm(&dies.id, "the dead VM to be told as such", SOON, |vm| {
                 !matches!(vm.state(), State::Running | State::Starting | State::Unknown)
             })
             .await?;
-        measured("state is true after a restart", started);
+        report_elapsed("state is true after a restart", started);
         ensure!(!failed.reason.is_empty(), "it does not say why: {failed:?}");
         let seen = client.until_state(&stays.id, State::Running, SOON).await?;
         ensure!(seen.pid == u32::try_from(pid)?, "{seen:?}");
@@ -89,7 +91,7 @@ fn what_happened_while_a_server_was_away_is_true_after_it_came_back() {
         for vm in [stays, dies, obeys] {
             done(&client.delete(&vm.id, true).await?)?;
         }
-        cluster.until_no_debris(&client, SOON).await
+        cluster.until_no_leftovers(&client, SOON).await
     });
 }
 
@@ -98,17 +100,17 @@ fn a_server_that_is_told_to_end_ends_and_its_vms_run_on() {
     with_cluster(1, |cluster| async move {
         let node = cluster.nodes().first().context("one")?;
         let client = cluster.client(0)?;
-        let vm = client.running(bare("upgraded")).await?;
+        let vm = client.create_running(bare("upgraded")).await?;
         let pid = only_qemu(&cluster, &vm)?;
         for _ in 0..3 {
             let begun = Instant::now();
             node.stop()?;
-            measured("a server ends on SIGTERM", begun);
+            report_elapsed("a server ends on SIGTERM", begun);
             ensure!(only_qemu(&cluster, &vm)? == pid);
             let started = cluster.restart(node, &[])?;
-            let client = cluster.until_serves(node).await?;
+            let client = cluster.until_serving(node).await?;
             client.until_state(&vm.id, State::Running, SOON).await?;
-            measured("it serves again", started);
+            report_elapsed("it serves again", started);
             ensure!(only_qemu(&cluster, &vm)? == pid);
         }
         Ok(())
@@ -122,10 +124,10 @@ fn a_leader_that_is_killed_leaves_a_cluster_that_creates_vms() {
         let killed = leader.kill();
         let other = cluster.others(leader).first().context("another")?.client()?;
         let vm = create_despite(&other, SOON).await?;
-        measured("a VM runs that was ordered after the leader's death", killed);
+        report_elapsed("a VM runs that was ordered after the leader's death", killed);
         ensure!(vm.host != leader.name, "it is placed on a dead host: {vm:?}");
         cluster.restart(leader, &[])?;
-        cluster.until_all_whole().await
+        cluster.until_all_formed().await
     });
 }
 
@@ -143,7 +145,7 @@ async fn create_despite(
 }
 
 /// Reads the console through the command line until this text appears.
-async fn until_shown(cluster: &Cluster, server: &str, wanted: &str, within: Duration) -> Result<()> {
+async fn until_shown(cluster: &LoopbackCluster, server: &str, wanted: &str, within: Duration) -> Result<()> {
     until("the console", within, async || {
         let output = tokio::process::Command::new(&cluster.programs().cli)
             .args(["--server", server, "vm", "console", "lonely", "--linger", "500ms"])
@@ -167,8 +169,8 @@ mod slow {
     #[test]
     fn the_console_of_a_vm_here_needs_no_quorum() {
         with_cluster(3, |cluster| async move {
-            let vm = cluster.client(0)?.running(micro("lonely", "")?).await?;
-            let owner = cluster.node_called(&vm.host)?;
+            let vm = cluster.client(0)?.create_running(micro("lonely", "")?).await?;
+            let owner = cluster.node_by_name(&vm.host)?;
             until_shown(&cluster, &owner.api, "micro: booted", BOOT).await?;
             for other in cluster.others(owner) {
                 other.kill();

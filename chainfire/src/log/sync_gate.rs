@@ -1,0 +1,180 @@
+//! Lets a leader replicate entries while its own disk is still writing them.
+//!
+//! openraft waits for the leader's own log before it sends an entry to other members, so that a write pays for two
+//! syncs in sequence. Here the log of a leader acknowledges its own appends immediately, and everything that could
+//! expose an unsynced entry waits instead: no entry is applied, and no follower learns that it is committed, before it
+//! is synced here too. A write still needs this disk and a quorum, but they work in parallel.
+//!
+//! Why an early acknowledgement is safe:
+//! - Entries that a crash removes from the unsynced end were neither applied nor reported to anyone. The log writes in
+//!   order, so a stored commit index never survives the entry that it names.
+//! - A member that stops leading first saves a vote, which waits for the sync of everything before it. So a member that
+//!   follows, votes or stands has no unsynced entries, and only entries that this leader appends in its own term are
+//!   ever acknowledged early.
+//!
+//! What must never happen: the unsynced end grows without bound. The sync thread and the appending tasks share a queue,
+//! and if it were full, each would wait for the other.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+/// The maximum amount of unsynced data before a leader's append waits for the disk like any other append.
+const MAX_UNSYNCED_BYTES: usize = 8 * 1024 * 1024;
+
+/// The end of the log that may already be replicated but is not yet synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct UnsyncedTail {
+    first: Option<u64>,
+    last: u64,
+    bytes: usize,
+    /// A sync failed, so the unsynced entries stay unsynced.
+    has_failed: bool,
+}
+
+impl UnsyncedTail {
+    fn covers(&self, index: u64) -> bool {
+        self.first.is_some_and(|first| index >= first)
+    }
+}
+
+/// Blocks tasks that must not be ahead of this member's disk. Clones share their state.
+#[derive(Debug, Clone)]
+pub struct SyncGate {
+    unsynced: Arc<watch::Sender<UnsyncedTail>>,
+}
+
+impl Default for SyncGate {
+    fn default() -> Self {
+        Self {
+            unsynced: Arc::new(watch::Sender::new(UnsyncedTail::default())),
+        }
+    }
+}
+
+impl SyncGate {
+    /// Waits until the entry is synced. Fails if its sync failed.
+    pub async fn wait(&self, index: u64) -> io::Result<()> {
+        if self.is_synced(index) {
+            return Ok(());
+        }
+        let mut receiver = self.unsynced.subscribe();
+        let ended = receiver
+            .wait_for(|unsynced| !unsynced.covers(index) || unsynced.has_failed)
+            .await
+            .map_err(io::Error::other)?;
+        if ended.covers(index) {
+            Err(io::Error::other(format!("entry {index} was not synced")))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub fn is_synced(&self, index: u64) -> bool {
+        !self.unsynced.borrow().covers(index)
+    }
+
+    /// Records entries that are about to be acknowledged early. `None` if too much is already unsynced.
+    pub(crate) fn track_unsynced(&self, first: u64, last: u64, bytes: usize) -> Option<PendingSync> {
+        let is_tracked = self.unsynced.send_if_modified(|unsynced| {
+            if unsynced.has_failed || unsynced.bytes + bytes > MAX_UNSYNCED_BYTES {
+                return false;
+            }
+            unsynced.first.get_or_insert(first);
+            unsynced.last = last;
+            unsynced.bytes += bytes;
+            true
+        });
+        is_tracked.then(|| PendingSync {
+            gate: self.clone(),
+            last,
+            bytes,
+        })
+    }
+}
+
+/// The pending sync of entries that were acknowledged early. If this is dropped before the sync is confirmed, the sync
+/// counts as failed.
+#[derive(Debug)]
+pub struct PendingSync {
+    gate: SyncGate,
+    last: u64,
+    bytes: usize,
+}
+
+impl PendingSync {
+    /// Confirms that all entries up to the last of these are synced.
+    pub(crate) fn confirm(mut self) {
+        let bytes = std::mem::take(&mut self.bytes);
+        let last = self.last;
+        self.gate.unsynced.send_modify(|unsynced| {
+            unsynced.bytes -= bytes;
+            unsynced.first = (unsynced.last > last).then_some(last + 1);
+        });
+    }
+}
+
+impl Drop for PendingSync {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            self.gate.unsynced.send_modify(|unsynced| unsynced.has_failed = true);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn is_waiting(gate: &SyncGate, index: u64) -> bool {
+        gate.wait(index).now_or_never().is_none()
+    }
+
+    #[test]
+    fn what_was_never_handed_on_is_synced() {
+        let gate = SyncGate::default();
+        assert!(!is_waiting(&gate, 7));
+        let _debt = gate.track_unsynced(5, 6, 10).unwrap();
+        assert!(!is_waiting(&gate, 4));
+        assert!(is_waiting(&gate, 5));
+        assert!(is_waiting(&gate, 6));
+    }
+
+    #[test]
+    fn syncs_open_the_gate_in_order() {
+        let gate = SyncGate::default();
+        let first = gate.track_unsynced(5, 6, 10).unwrap();
+        let second = gate.track_unsynced(7, 9, 10).unwrap();
+        first.confirm();
+        assert!(!is_waiting(&gate, 6));
+        assert!(is_waiting(&gate, 7));
+        second.confirm();
+        assert!(!is_waiting(&gate, 9));
+        assert!(gate.is_synced(9));
+    }
+
+    #[test]
+    fn a_failed_sync_is_told_to_those_who_wait_and_nothing_is_handed_on_after_it() {
+        let gate = SyncGate::default();
+        let first = gate.track_unsynced(5, 6, 10).unwrap();
+        let second = gate.track_unsynced(7, 9, 10).unwrap();
+        first.confirm();
+        drop(second);
+        assert!(gate.wait(6).now_or_never().unwrap().is_ok());
+        let error = gate.wait(8).now_or_never().unwrap().unwrap_err();
+        assert!(error.to_string().contains("entry 8"), "{error}");
+        assert!(gate.track_unsynced(10, 10, 1).is_none());
+    }
+
+    #[test]
+    fn the_unsynced_end_is_bounded() {
+        let gate = SyncGate::default();
+        let debt = gate.track_unsynced(1, 1, MAX_UNSYNCED_BYTES).unwrap();
+        assert!(gate.track_unsynced(2, 2, 1).is_none());
+        debt.confirm();
+        assert!(gate.track_unsynced(2, 2, 1).is_some());
+    }
+}

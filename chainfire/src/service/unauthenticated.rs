@@ -1,0 +1,269 @@
+//! Limits what connections may cost before they have authenticated.
+//!
+//! ```text
+//!   accepted --> waits for its turn --> served, with a budget --> authenticated: no limits from here on
+//!                 (a descriptor)              |
+//!                                             +--> closed: at its deadline, and sooner if others wait
+//! ```
+//! Each address has a share of the turns, and addresses with few connections have turns of their own. So a flood delays only
+//! those who come from the same address.
+
+use std::collections::HashMap;
+use std::io::{self, IoSlice};
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::connections::Connection;
+use crate::transport::client_network;
+
+/// How many are served at a time.
+const PERMITS: usize = 32;
+const PERMITS_PER_ADDRESS: usize = 16;
+/// How many more are served from addresses that have at most `RESERVED_PER_ADDRESS` connections.
+const RESERVED_PERMITS: usize = 64;
+const RESERVED_PER_ADDRESS: usize = 2;
+/// How many may wait. Beyond half of the total, only addresses within their share of the turns get in.
+const MAX_QUEUED: usize = 4096;
+const MAX_QUEUED_PER_ADDRESS: usize = 512;
+const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
+const CONTENDED_AUTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// For the calls that are active at the timeout.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A turn without authentication lasts at least this long, which limits the rate of handshakes and refused calls.
+const MIN_PERMIT_HOLD: Duration = Duration::from_millis(500);
+/// After so many calls or bytes, a connection is read again only once it has authenticated.
+pub const MAX_CALLS: usize = 64;
+const MAX_BYTES: usize = 64 << 10;
+/// HTTP/2 creates all streams of a read before they can be counted, and a dozen bytes make one.
+const READ_BYTES: usize = 256;
+
+/// The unauthenticated connections of a port, owned by the task that accepts them.
+#[derive(Debug)]
+pub struct AuthQueue {
+    global: Arc<Semaphore>,
+    reserved: Arc<Semaphore>,
+    by_address: HashMap<IpAddr, Arc<Semaphore>>,
+}
+
+/// A place in the queue. The references to the semaphores count the connections.
+#[derive(Debug)]
+pub struct QueueTicket {
+    global: Arc<Semaphore>,
+    reserved: Option<Arc<Semaphore>>,
+    per_address: Arc<Semaphore>,
+}
+
+fn ticket_count(permits: &Arc<Semaphore>) -> usize {
+    Arc::strong_count(permits) - 1
+}
+
+impl AuthQueue {
+    pub fn new() -> Self {
+        Self {
+            global: Arc::new(Semaphore::new(PERMITS)),
+            reserved: Arc::new(Semaphore::new(RESERVED_PERMITS)),
+            by_address: HashMap::new(),
+        }
+    }
+
+    /// `None`: the queue is full.
+    pub fn enqueue(&mut self, address: IpAddr) -> Option<QueueTicket> {
+        if self.by_address.len() > 2 * MAX_QUEUED {
+            self.by_address.retain(|_, permits| ticket_count(permits) > 0);
+        }
+        let own = self.by_address.entry(client_network(address));
+        let own = own.or_insert_with(|| Arc::new(Semaphore::new(PERMITS_PER_ADDRESS)));
+        let share = match ticket_count(&self.global) {
+            MAX_QUEUED.. => 0,
+            queued if queued >= MAX_QUEUED / 2 => PERMITS_PER_ADDRESS,
+            _ => MAX_QUEUED_PER_ADDRESS,
+        };
+        (ticket_count(own) < share).then(|| QueueTicket {
+            global: Arc::clone(&self.global),
+            reserved: (ticket_count(own) < RESERVED_PER_ADDRESS).then(|| Arc::clone(&self.reserved)),
+            per_address: Arc::clone(own),
+        })
+    }
+}
+
+impl QueueTicket {
+    fn permits(&self) -> &Semaphore {
+        self.reserved.as_ref().unwrap_or(&self.global)
+    }
+
+    /// Serves a connection in its turn, until it ends or has taken too long to authenticate.
+    pub async fn serve<F: Future<Output = ()>>(self, connection: &Connection, serve: impl FnOnce() -> F) {
+        let permit = async { (self.per_address.acquire().await, self.permits().acquire().await) };
+        let Some(permit) = connection.close.run_until_cancelled(permit).await else {
+            return;
+        };
+        let began = Instant::now();
+        // On the heap, so that a connection in the queue does not have this memory yet.
+        let mut serving = Box::pin(serve());
+        let has_ended = tokio::select! {
+            biased;
+            () = connection.authenticated.wait() => false,
+            () = &mut serving => true,
+            () = self.expire(connection, began) => true,
+        };
+        if has_ended {
+            drop(serving);
+            if !connection.authenticated.is_set() {
+                sleep_until(began + MIN_PERMIT_HOLD).await;
+            }
+            return;
+        }
+        drop(permit);
+        drop(self);
+        serving.await;
+    }
+
+    async fn expire(&self, connection: &Connection, began: Instant) {
+        sleep(CONTENDED_AUTH_TIMEOUT).await;
+        let others_wait =
+            || ticket_count(&self.per_address) > PERMITS_PER_ADDRESS || self.permits().available_permits() == 0;
+        while began.elapsed() < AUTH_TIMEOUT && !others_wait() {
+            sleep(MIN_PERMIT_HOLD).await;
+        }
+        connection.close.cancel();
+        sleep(CLOSE_TIMEOUT).await;
+    }
+}
+
+/// The stream of a connection. Until that has authenticated, it is read in small pieces, and only within the budget.
+pub struct BudgetedStream<S> {
+    stream: S,
+    budget: Option<ReadBudget>,
+}
+
+struct ReadBudget {
+    connection: Arc<Connection>,
+    authenticated: BoxFuture<'static, ()>,
+    remaining_bytes: usize,
+    has_just_read: bool,
+}
+
+impl<S> BudgetedStream<S> {
+    pub fn new(stream: S, connection: &Arc<Connection>) -> Self {
+        let authenticated = connection.authenticated.clone();
+        let budget = ReadBudget {
+            connection: Arc::clone(connection),
+            authenticated: async move { authenticated.wait().await }.boxed(),
+            remaining_bytes: MAX_BYTES,
+            has_just_read: false,
+        };
+        Self {
+            stream,
+            budget: Some(budget),
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for BudgetedStream<S> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { stream, budget } = self.get_mut();
+        budget.take_if(|budget| budget.authenticated.poll_unpin(context).is_ready());
+        let Some(budget) = budget else {
+            return Pin::new(stream).poll_read(context, buffer);
+        };
+        if budget.remaining_bytes == 0 || budget.connection.total_calls() >= MAX_CALLS {
+            return Poll::Pending;
+        }
+        // Lets the calls of the last piece begin, so that they count.
+        if std::mem::take(&mut budget.has_just_read) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let mut piece = [0; READ_BYTES];
+        let mut piece = ReadBuf::new(&mut piece[..READ_BYTES.min(buffer.remaining())]);
+        ready!(Pin::new(stream).poll_read(context, &mut piece))?;
+        budget.remaining_bytes = budget.remaining_bytes.saturating_sub(piece.filled().len());
+        budget.has_just_read = true;
+        buffer.put_slice(piece.filled());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for BudgetedStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, data)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, data)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::io::{AsyncReadExt, repeat};
+    use tokio::time::timeout;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    fn connection() -> Arc<Connection> {
+        Arc::new(Connection::new(&CancellationToken::new()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_delays_nobody_from_another_address_and_is_closed() {
+        let (mut strangers, began) = (AuthQueue::new(), Instant::now());
+        let user = IpAddr::from([10, 0, 0, 100]);
+        let mut attackers = (0..4).cycle().map(|last| IpAddr::from([10, 0, 0, last]));
+        let tickets = std::iter::from_fn(|| strangers.enqueue(attackers.next()?));
+        let hold = |ticket: QueueTicket| tokio::spawn(async move { ticket.serve(&connection(), pending).await });
+        let mut flood: Vec<_> = tickets.map(hold).collect();
+        assert_eq!(flood.len(), 4 * MAX_QUEUED_PER_ADDRESS);
+        for _ in 0..flood.len() {
+            tokio::task::yield_now().await;
+        }
+
+        let (ticket, own) = (strangers.enqueue(user).unwrap(), connection());
+        let session = async || {
+            assert_eq!(began.elapsed(), Duration::ZERO);
+            own.authenticated.set();
+            sleep(2 * AUTH_TIMEOUT).await;
+        };
+        ticket.serve(&own, session).await;
+        assert!(began.elapsed() >= 2 * AUTH_TIMEOUT && !own.close.is_cancelled());
+        assert!(flood.remove(0).is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_is_read_beyond_its_budget_only_after_authentication() {
+        let connection = connection();
+        let (mut stream, mut data) = (BudgetedStream::new(repeat(1), &connection), vec![0; MAX_BYTES]);
+        stream.read_exact(&mut data).await.unwrap();
+        assert!(timeout(AUTH_TIMEOUT, stream.read_u8()).await.is_err());
+        connection.authenticated.set();
+        stream.read_exact(&mut data).await.unwrap();
+    }
+}

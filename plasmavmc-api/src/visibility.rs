@@ -1,0 +1,107 @@
+//! Which VMs a caller saw when: for streams that resume, and for changes of VMs that are gone by now.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::{CacheChange, Entry, Key};
+use plasmavmc_types::VmId;
+
+/// The VMs that a caller sees at some revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VisibleVms {
+    scope: Scope,
+    /// Empty for callers who see all.
+    vms: BTreeSet<VmId>,
+}
+
+impl VisibleVms {
+    pub fn current(scope: &Scope, view: &ClusterView) -> Self {
+        let records = view.vm_records().filter(|record| scope.contains(record.spec()));
+        Self {
+            scope: scope.clone(),
+            vms: match scope.is_limited() {
+                true => records.map(|record| record.id()).collect(),
+                false => BTreeSet::new(),
+            },
+        }
+    }
+
+    /// Whether the caller sees this VM, or what is about no VM.
+    pub fn contains(&self, vm: Option<VmId>) -> bool {
+        !self.scope.is_limited() || vm.is_some_and(|vm| self.vms.contains(&vm))
+    }
+
+    /// As it was before these changes, the last of which has just been made.
+    pub fn rewind(mut self, changes: &[CacheChange]) -> Self {
+        for change in changes.iter().rev() {
+            if let Key::VmRecord(vm) = &change.key {
+                self.update(*vm, change.before.as_ref());
+            }
+        }
+        self
+    }
+
+    /// Applies the next change. A VM that is deleted stays, because changes of what is left of it follow.
+    pub fn apply(&mut self, change: &CacheChange) {
+        if let (Key::VmRecord(vm), Some(_)) = (&change.key, &change.after) {
+            self.update(*vm, change.after.as_ref());
+        }
+    }
+
+    fn update(&mut self, vm: VmId, record: Option<&Entry>) {
+        match record {
+            Some(Entry::VmRecord(_, record)) if self.scope.is_limited() && self.scope.contains(record.spec()) => {
+                self.vms.insert(vm);
+            }
+            _ => {
+                self.vms.remove(&vm);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_store::samples::{record, vm_id};
+    use plasmavmc_types::{LabelKey, LabelValue, UserName, VmRecord};
+
+    use super::*;
+
+    fn owned(owner: &str) -> VmRecord {
+        let label = (LabelKey::new("owner").unwrap(), LabelValue::new(owner).unwrap());
+        let spec = record(1).spec().edit(|fields| fields.labels = [label].into());
+        record(1).with_spec(spec.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn what_a_caller_saw_follows_the_label_through_the_changes() {
+        let scope = Scope::Limited {
+            user: UserName::new("bob").unwrap(),
+            key: LabelKey::new("owner").unwrap(),
+            value: LabelValue::new("bob").unwrap(),
+        };
+        let states = [None, Some("bob"), Some("alice"), Some("bob"), None];
+        let entry = |owner: Option<&str>| owner.map(|owner| Entry::from(owned(owner)));
+        let changes = states.windows(2).zip(1..).map(|(states, revision)| CacheChange {
+            revision,
+            key: Key::VmRecord(vm_id(1)),
+            before: entry(states[0]),
+            after: entry(states[1]),
+            is_unreadable: false,
+        });
+        let changes: Vec<CacheChange> = changes.collect();
+        let now = VisibleVms::current(&scope, &ClusterView::default());
+        let sees = |seen: &VisibleVms| seen.contains(Some(vm_id(1)));
+        let before = (0..=4).map(|from| sees(&now.clone().rewind(&changes[from..])));
+        assert_eq!(before.collect::<Vec<_>>(), [false, true, false, true, false]);
+        let mut seen = now.rewind(&changes);
+        let after = changes.iter().map(|change| {
+            seen.apply(change);
+            sees(&seen)
+        });
+        assert_eq!(after.collect::<Vec<_>>(), [true, false, true, true]);
+        assert!(!seen.contains(None));
+        assert!(VisibleVms::current(&Scope::All, &ClusterView::default()).contains(None));
+    }
+}

@@ -1,0 +1,217 @@
+//! Every action on an existing VM. The rules of the life cycle admit it on the stored state, and one transaction that
+//! compares this state begins it.
+
+use std::num::NonZeroU64;
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::workflow::WorkflowBuilder;
+use plasmavmc_core::placement::missing_host_resources;
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
+use plasmavmc_core::vms::lifecycle::{Rejection, admit, admit_delete};
+use plasmavmc_core::vms::visible;
+use plasmavmc_core::{migration, plan, snapshots};
+use plasmavmc_proto::api;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Transaction, failpoint, new_operation_id};
+use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName, VmRecord};
+use uuid::Uuid;
+
+use crate::backend::Backend;
+use crate::caller::Caller;
+use crate::error::ApiError;
+use crate::operations::wait_for_success;
+use crate::requests::IdempotencyKey;
+use crate::{find_host, operations};
+
+/// The longest timeout that a caller may give an operation.
+pub const MAX_TIMEOUT_S: u32 = 24 * 3600;
+
+/// An action, and the VM it is for.
+#[derive(Debug, Clone)]
+pub struct VmActionRequest {
+    pub vm: String,
+    pub kind: OperationKind,
+    /// Delete the VM even if it runs.
+    pub force_delete: bool,
+    /// Keep the disks of a deleted VM where they are.
+    pub keep_disks: bool,
+    /// Where a migration goes; `None`: to the best host.
+    pub destination: Option<String>,
+    pub bandwidth_mb: Option<NonZeroU64>,
+    /// Migrate a VM that is off.
+    pub is_cold: bool,
+    /// The expected generation; 0: any.
+    pub generation: u64,
+    /// 0: the default.
+    pub timeout_s: u32,
+    pub wait: bool,
+    /// The job that stops the VM to replace its disks, or starts it again.
+    pub job: Option<OperationId>,
+}
+
+impl VmActionRequest {
+    pub fn new(vm: String, kind: OperationKind, wait: bool, timeout_s: u32) -> Self {
+        Self {
+            vm,
+            kind,
+            force_delete: false,
+            keep_disks: false,
+            destination: None,
+            bandwidth_mb: None,
+            is_cold: false,
+            generation: 0,
+            timeout_s,
+            wait,
+            job: None,
+        }
+    }
+
+    fn migration(
+        &self,
+        view: &ClusterView,
+        vm: VmId,
+        operation: OperationId,
+    ) -> Result<migration::MigrationRequest, ApiError> {
+        let to = self.destination.as_ref().map(|host| find_host(view, host));
+        Ok(migration::MigrationRequest {
+            vm,
+            to: to.transpose()?,
+            bandwidth_mb: self.bandwidth_mb,
+            operation,
+        })
+    }
+}
+
+pub async fn act(
+    backend: &Backend,
+    order: VmActionRequest,
+    asked: IdempotencyKey,
+    caller: Caller,
+) -> Result<api::Operation, ApiError> {
+    if order.timeout_s > MAX_TIMEOUT_S {
+        return Err(ApiError::Field {
+            field: "timeout_s".to_owned(),
+            problem: format!("must be at most {MAX_TIMEOUT_S}, not {}", order.timeout_s),
+        });
+    }
+    if order.keep_disks && backend.scope.is_limited() {
+        return Err(Rejection::needs_full_view("keep the disks when deleting a VM").into());
+    }
+    let id = begin_operation(backend, &order, &asked).await?;
+    if order.wait {
+        wait_for_success(backend, id, caller).await?;
+    }
+    operations::get_cached(backend, id)
+}
+
+/// The operation, begun by this call or by an earlier one with the same request id.
+async fn begin_operation(
+    backend: &Backend,
+    order: &VmActionRequest,
+    asked: &IdempotencyKey,
+) -> Result<OperationId, ApiError> {
+    let id = OperationId::from_uuid(Uuid::new_v4());
+    let store = backend.with_failpoint(failpoint::ORDER);
+    let begun = store.change(|view, heartbeat_ages| {
+        if let Some(first) = asked.previous_operation(view, &backend.scope)? {
+            return Ok((None, first));
+        }
+        let vm = backend.find_vm(view, &order.vm)?;
+        let write = match decide(backend, view, heartbeat_ages, order, id) {
+            Err(ApiError::Rejected(rejection)) if order.is_cold && rejection.reason == "VM_RUNNING" => {
+                let to = order.migration(view, vm, id)?.to;
+                let workflow = plans::cold_migration(
+                    WorkflowBuilder::new(&mut new_operation_id),
+                    view,
+                    vm,
+                    to,
+                    order.timeout_s,
+                );
+                backend.admit(view, id, Task::Workflow(workflow), backend.host)?
+            }
+            decided => decided?.requested_by(backend.requester.as_ref()),
+        };
+        Ok((Some(asked.record(write, vm, Some(id))), id))
+    });
+    begun.await
+}
+
+/// Returns the transaction that begins an action, as the operation with this id.
+pub fn decide(
+    backend: &Backend,
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    order: &VmActionRequest,
+    operation: OperationId,
+) -> Result<Transaction, ApiError> {
+    let id = backend.find_vm(view, &order.vm)?;
+    let now_ms = wall_ms();
+    if order.is_cold {
+        let request = order.migration(view, id, operation)?;
+        return Ok(plan::migrate_cold(
+            &backend.scope.redacted_view(view),
+            heartbeat_ages,
+            request,
+            now_ms,
+        )?);
+    }
+    let not_found = || ApiError::VmNotFound(order.vm.clone());
+    let vm = view.vms.get(&id).ok_or_else(not_found)?;
+    let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
+    let now = record.generation().get();
+    if order.generation != 0 && order.generation != now {
+        let asked = order.generation;
+        return Err(Rejection::stale_generation(asked, now).into());
+    }
+    let (open, shown) = (view.open_operations(id), visible::vm(view, heartbeat_ages, id));
+    let mut admission = match order.kind {
+        OperationKind::Delete => admit_delete(order.force_delete, vm, &open, &shown)?,
+        kind => admit(kind, vm, &open, &shown)?,
+    };
+    if matches!(order.kind, OperationKind::Restart { .. }) {
+        check_restartable(view, id, &record.spec().name)?;
+    }
+    if order.keep_disks {
+        admission.record = admission.record.map(VmRecord::keeping_disks);
+    }
+    let mut migration = None;
+    if order.kind == OperationKind::Migrate {
+        let request = order.migration(view, id, operation)?;
+        let prepared = migration.insert(migration::prepare(
+            &backend.scope.redacted_view(view),
+            heartbeat_ages,
+            request,
+        )?);
+        admission.step = migration::first_step(view, id, prepared);
+    }
+    let mut operation = admission.operation(operation, order.kind, id, record.spec().name.clone(), now_ms);
+    if order.timeout_s > 0 {
+        operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
+    }
+    let mut write = admission.into_transaction(operation);
+    if let Some(migration) = migration {
+        write = migration::begin(write, id, migration);
+    }
+    Ok(snapshots::track_stopped_by(view, id, (order.kind, order.job), write)?)
+}
+
+/// Refuses to restart a VM that could not start again. Only its host can check the files of its disks.
+fn check_restartable(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), Rejection> {
+    let missing = missing_host_resources(view, vm);
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "VM {name} was not stopped because it would fail to start again: its host {}. Fix this \
+         first",
+        missing.join(", ")
+    );
+    Err(Rejection {
+        code: Code::FailedPrecondition,
+        reason: "VM_COULD_NOT_START",
+        message,
+        operation: None,
+        details: Vec::new(),
+    })
+}

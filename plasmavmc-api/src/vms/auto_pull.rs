@@ -1,0 +1,141 @@
+//! CreateVm with an image that the cluster does not have: a workflow pulls it and then creates the VM.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use plasmavmc_core::operations::workflow::WorkflowBuilder;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_store::new_operation_id;
+use plasmavmc_types::{
+    Image, ImageName, OperationKind, PoolName, Role, Task, VmId, WorkAction, Workflow, WorkflowKind,
+};
+use prost::Message;
+use uuid::Uuid;
+
+use super::create::{VmCreation, add_scope_label};
+use super::{create, read, wait_for_bridges};
+use crate::caller::Caller;
+use crate::operations::wait_for_success;
+use crate::{ApiError, Backend, Member, images};
+
+pub async fn create(
+    member: &Member,
+    backend: &Backend,
+    mut request: api::CreateVmRequest,
+    caller: Caller,
+) -> Result<api::Vm, ApiError> {
+    if request.disks.iter().all(|disk| disk.image.is_empty()) {
+        return create::create(backend, request, caller).await;
+    }
+    add_scope_label(&backend.scope, &mut request);
+    create::request_spec(&request)?;
+    let idempotency_key = create::idempotency_key(&request)?;
+    backend.catch_up().await?;
+    let is_repeated = backend
+        .cache
+        .read(|view| idempotency_key.previous_request(view, &backend.scope))?
+        .is_some();
+    let missing = if is_repeated {
+        Vec::new()
+    } else {
+        missing_images(member, caller.role, &request)?
+    };
+    if missing.is_empty() && !is_repeated {
+        return create::create(backend, request, caller).await;
+    }
+    wait_for_bridges(backend, &request.nics).await;
+    let mut vm = VmId::from_uuid(Uuid::new_v4());
+    let submitted = backend.engine.submit::<ApiError>(|view, _, id| {
+        if let Some(first) = idempotency_key.previous_request(view, &backend.scope)? {
+            vm = first.vm.unwrap_or(vm);
+            return Ok((None, first.operation.unwrap_or(id)));
+        }
+        // Nothing is downloaded for a VM that would be refused.
+        let mut draft = view.clone();
+        for (image, _) in &missing {
+            draft.put(image.clone().into(), 0);
+        }
+        drop(VmCreation::new(backend, caller.role, vm, id).decide(&draft, &request)?);
+        let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), vm, &request, &missing);
+        let write = backend.admit(view, id, Task::Workflow(workflow), backend.host)?;
+        Ok((Some(idempotency_key.record(write, vm, Some(id))), id))
+    });
+    let operation = submitted.await?;
+    let get = || {
+        read::get(
+            backend,
+            api::GetVmRequest {
+                id: vm.to_string(),
+                stale: true,
+            },
+        )
+    };
+    // If there is no VM, the operation has ended and says why.
+    if request.wait || get().await.is_err() {
+        wait_for_success(backend, operation, caller).await?;
+    }
+    get().await
+}
+
+/// Returns a placeholder for each image that has to be pulled, with the pool of its disk.
+fn missing_images(
+    member: &Member,
+    role: Role,
+    request: &api::CreateVmRequest,
+) -> Result<Vec<(Image, PoolName)>, ApiError> {
+    let mut missing = Vec::new();
+    for disk in request.disks.iter().filter(|disk| disk.backing.is_empty()) {
+        let location = disk.location.as_ref().and_then(|it| it.location.as_ref());
+        // The checks of the request report all other cases.
+        if let (Ok(name), Some(Location::Volume(volume))) = (ImageName::new(disk.image.as_str()), location)
+            && !member.backend.cache.read(|view| view.images.contains_key(&name))
+        {
+            let pull = api::PullImageRequest {
+                name: disk.image.clone(),
+                pool: volume.pool.clone(),
+                ..Default::default()
+            };
+            missing.push((
+                images::preview_pull(member, role, pull)?.placeholder(name, String::new()),
+                PoolName::new(volume.pool.as_str())?,
+            ));
+        }
+    }
+    Ok(missing)
+}
+
+fn plan(
+    mut items: WorkflowBuilder<'_>,
+    vm: VmId,
+    request: &api::CreateVmRequest,
+    missing: &[(Image, PoolName)],
+) -> Workflow {
+    for (image, pool) in missing {
+        items.then(
+            &image.name,
+            WorkAction::PullImage {
+                image: image.name.clone(),
+                pool: pool.clone(),
+            },
+        );
+    }
+    let operation = items
+        .then(
+            &request.name,
+            WorkAction::CreateVm {
+                vm,
+                request: BASE64_STANDARD.encode(request.encode_to_vec()),
+            },
+        )
+        .id;
+    items.then(&request.name, WorkAction::Await { operation });
+    items.build(WorkflowKind::Lifecycle(OperationKind::Create), &request.name, 1)
+}
+
+/// Reads the request of a [`WorkAction::CreateVm`].
+pub fn stored_request(text: &str) -> Result<api::CreateVmRequest, ApiError> {
+    let request = BASE64_STANDARD
+        .decode(text)
+        .ok()
+        .and_then(|bytes| Message::decode(bytes.as_slice()).ok());
+    request.ok_or_else(|| ApiError::Internal("failed to decode a stored request".to_owned()))
+}

@@ -1,0 +1,106 @@
+//! Network cards. They keep their hardware addresses, by which guests and routers know them.
+
+use plasmavmc_types::MacAddress;
+
+use super::super::ConvertError;
+use super::super::environment::{ConvertedEnvironment, ConvertedVm};
+use super::drives::parse_rounded_up;
+use super::text::{Properties, ProxmoxConfig, Setting, is_on};
+use crate::fields::{Mapping, Node};
+
+const MODELS: &[&str] = &[
+    "virtio",
+    "e1000",
+    "e1000-82540em",
+    "e1000-82544gc",
+    "e1000-82545em",
+    "e1000e",
+    "i82551",
+    "i82557b",
+    "i82559er",
+    "ne2k_isa",
+    "ne2k_pci",
+    "pcnet",
+    "rtl8139",
+    "vmxnet3",
+];
+const MAX_QUEUES: u64 = 16;
+
+pub fn add(
+    environment: &mut ConvertedEnvironment,
+    vm: &mut ConvertedVm,
+    config: &mut ProxmoxConfig,
+) -> Result<(), ConvertError> {
+    for setting in config.take_numbered("net") {
+        let card = convert_nic(environment, vm, &setting)?;
+        vm.add("nics", &setting.key, card);
+    }
+    if vm.names("nics").is_empty() {
+        // Without this, `apply` gives a card to every VM that is made from an image.
+        vm.set("nics", Mapping::new());
+    }
+    Ok(())
+}
+
+fn convert_nic(
+    environment: &mut ConvertedEnvironment,
+    vm: &mut ConvertedVm,
+    setting: &Setting,
+) -> Result<Mapping, ConvertError> {
+    let name = setting.key.as_str();
+    let mut given = setting.properties("model");
+    let (model, mac) = model_and_mac(&mut given);
+    let mut card = Mapping::new();
+    let mut set = |field: &str, value: Node| {
+        card.insert(field.into(), value);
+    };
+    if let Some(mac) = mac {
+        let mac = mac
+            .parse::<MacAddress>()
+            .map_err(|invalid| setting.error(format!("has an {invalid}")))?;
+        set("mac", mac.to_string().into());
+    }
+    let number = |key: &str, text: Option<String>| match text {
+        None => Ok(0),
+        Some(text) => {
+            parse_rounded_up(&text).ok_or_else(|| setting.error(format!("has {key}={text}; expected a number")))
+        }
+    };
+    let bridge = given.take("bridge");
+    let vlan = number("tag", given.take("tag"))?;
+    let bandwidth_mb = number("rate", given.take("rate"))?;
+    let queues = number("queues", given.take("queues"))?.min(MAX_QUEUES);
+    match &bridge {
+        Some(bridge) => set("named", environment.network(bridge, vlan).into()),
+        None => set("user", true.into()),
+    }
+    if model != "virtio" {
+        set("model", "e1000".into());
+    }
+    if bandwidth_mb > 0 && bridge.is_some() {
+        set("bandwidth_mb", bandwidth_mb.into());
+    }
+    if queues > 1 && model == "virtio" && bridge.is_some() {
+        set("queues", queues.into());
+    }
+    if !["virtio", "e1000", "e1000-82540em"].contains(&model.as_str()) {
+        vm.add_difference(&format!("{name}: {model}"), "replaced by an e1000 network card");
+    }
+    if given.take("firewall").is_some_and(|firewall| is_on(&firewall)) {
+        let why = "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`";
+        vm.add_difference(&format!("{name}: firewall=1"), why);
+    }
+    for (key, value) in given.remaining() {
+        vm.add_difference(&format!("{name}: {key}={value}"), "not supported");
+    }
+    Ok(card)
+}
+
+/// `virtio=BC:24:11:00:00:01`, or `model=virtio,macaddr=BC:24:11:00:00:01`.
+fn model_and_mac(card: &mut Properties) -> (String, Option<String>) {
+    if let Some((model, mac)) = MODELS.iter().find_map(|model| Some((model, card.take(model)?))) {
+        return ((*model).to_owned(), Some(mac));
+    }
+    let model = card.take("model").unwrap_or_else(|| "virtio".to_owned());
+    (model, card.take("macaddr"))
+}

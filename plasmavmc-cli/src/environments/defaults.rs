@@ -1,0 +1,90 @@
+//! Leaves out of a specification what a new VM gets in any case.
+
+use std::sync::OnceLock;
+
+use plasmavmc_proto::api::{Disk, DiskLocation, Nic, VmSpec, Volume, disk_location, nic};
+
+use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, merge, to_node};
+
+/// A VM that says no more than it has to, and the same with all defaults.
+struct SpecDefaults {
+    required: Node,
+    complete: Node,
+}
+
+/// The same specification, without the fields that have their defaults.
+pub fn strip_defaults(spec: &VmSpec) -> VmSpec {
+    static DEFAULTS: OnceLock<SpecDefaults> = OnceLock::new();
+    let defaults = DEFAULTS.get_or_init(|| {
+        let minimal = minimal_spec();
+        let given = descriptor(VmSpec::NAME).map(|of| explicit_fields(&to_node(&minimal), &of));
+        // The conversion of the API writes all defaults.
+        let complete = plasmavmc_types::VmSpec::try_from(minimal).map(|spec| VmSpec::from(&spec));
+        SpecDefaults {
+            required: given.unwrap_or_default(),
+            complete: complete.map_or(Node::Null, |spec| to_node(&spec)),
+        }
+    });
+    let left = strip_matching(&to_node(spec), &defaults.complete, &defaults.required);
+    // A word of a newer server cannot be read back.
+    merge(&VmSpec::default(), &left).unwrap_or_else(|_| spec.clone())
+}
+
+fn minimal_spec() -> VmSpec {
+    let volume = Volume {
+        pool: "default".to_owned(),
+        volume: "a-root".to_owned(),
+    };
+    VmSpec {
+        name: "a".to_owned(),
+        vcpus: 1,
+        memory_mb: 1024,
+        disks: vec![Disk {
+            name: "root".to_owned(),
+            location: Some(DiskLocation {
+                location: Some(disk_location::Location::Volume(volume)),
+            }),
+            size_mb: 1024,
+            ..Disk::default()
+        }],
+        nics: vec![Nic {
+            name: "net0".to_owned(),
+            mac: "52:54:00:00:00:01".to_owned(),
+            network: Some(nic::Network::User(true)),
+            ..Nic::default()
+        }],
+        ..VmSpec::default()
+    }
+}
+
+/// Leaves out the fields that are as in `defaults`, except those that have to be given.
+fn strip_matching(node: &Node, defaults: &Node, given: &Node) -> Node {
+    match (node, defaults) {
+        (Node::Mapping(fields), Node::Mapping(_)) => {
+            let mut left = Mapping::new();
+            for (name, value) in fields {
+                let (defaults, given) = (defaults.get(name), given.get(name));
+                if given.is_none() && defaults == Some(value) {
+                    continue;
+                }
+                let value = match defaults {
+                    Some(defaults) => strip_matching(value, defaults, given.unwrap_or(&Node::Null)),
+                    None => value.clone(),
+                };
+                if value.as_mapping().is_none_or(|fields| !fields.is_empty()) {
+                    left.insert(name.clone(), value);
+                }
+            }
+            Node::Mapping(left)
+        }
+        // All disks have the same defaults, and so have all network cards.
+        (Node::Sequence(items), Node::Sequence(defaults)) if defaults.len() == 1 => {
+            let given = given.get(0).unwrap_or(&Node::Null);
+            items
+                .iter()
+                .map(|item| strip_matching(item, &defaults[0], given))
+                .collect()
+        }
+        _ => node.clone(),
+    }
+}

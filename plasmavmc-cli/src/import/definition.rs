@@ -1,0 +1,110 @@
+//! A VM as a file describes it, and the parts of reading XML that all such files need.
+
+use std::path::PathBuf;
+
+use plasmavmc_proto::api::{AgentPolicy, CreateVmRequest, Disk, DiskBus, Nic, NicModel, nic::Network};
+use roxmltree::Node;
+
+use crate::convert::allowed_name;
+
+#[derive(Debug, Default)]
+pub struct VmDefinition {
+    /// The size of a disk is 0 if only its file has it.
+    pub vm: CreateVmRequest,
+    pub uuid: String,
+    /// The content of each disk, in the same order. `None`: it is blank.
+    pub files: Vec<Option<DiskFile>>,
+    pub uefi_vars: Option<PathBuf>,
+    /// What is different here.
+    pub notes: Vec<String>,
+    /// What cannot come along.
+    pub unsupported_devices: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskFile {
+    pub path: PathBuf,
+    /// As libvirt knows it. Only then may the file rest on others.
+    pub format: Option<String>,
+}
+
+impl VmDefinition {
+    pub fn named(given: &str) -> Self {
+        let mut described = Self::default();
+        described.vm.name = allowed_name(given, "vm");
+        // Nothing shows whether the guest has one.
+        described.vm.set_agent(AgentPolicy::Optional);
+        described
+    }
+
+    pub fn add_disk(&mut self, bus: DiskBus, size_mb: u64, file: Option<DiskFile>) {
+        self.vm.disks.push(Disk {
+            name: format!("disk{}", self.files.len()),
+            size_mb,
+            bus: bus.into(),
+            ..Disk::default()
+        });
+        self.files.push(file);
+    }
+
+    /// `model` is the name that the other system has for the card.
+    pub fn add_nic(&mut self, network: &str, model: &str, mac: &str) {
+        let (name, model) = (format!("net{}", self.vm.nics.len()), model.to_lowercase());
+        let ours = if model.contains("virtio") {
+            NicModel::Virtio
+        } else {
+            NicModel::E1000
+        };
+        if ours == NicModel::E1000 && !["", "e1000"].contains(&model.as_str()) {
+            self.notes
+                .push(format!("network card {name} uses e1000 instead of {model}"));
+        }
+        self.vm.nics.push(Nic {
+            name,
+            mac: mac.to_lowercase(),
+            network: Some(Network::Named(network.to_owned())),
+            model: ours.into(),
+            ..Nic::default()
+        });
+    }
+}
+
+/// The elements with this name below a node, at any depth. Namespaces differ between programs and versions, and are ignored.
+pub fn descendants<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
+    node.descendants().filter(move |it| it.tag_name().name() == name)
+}
+
+pub fn child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
+    node.children().find(|it| it.tag_name().name() == name)
+}
+
+/// The text of a child; empty if there is none.
+pub fn text<'a>(node: Node<'a, 'a>, name: &str) -> &'a str {
+    child(node, name).and_then(|it| it.text()).unwrap_or_default().trim()
+}
+
+/// Empty if there is none.
+pub fn attribute<'a>(node: impl Into<Option<Node<'a, 'a>>>, name: &str) -> &'a str {
+    let found = node
+        .into()
+        .and_then(|node| node.attributes().find(|it| it.name() == name));
+    found.map_or("", |it| it.value())
+}
+
+/// A size in MiB, rounded up. The unit is written as in libvirt (`KiB`) or OVF (`byte * 2^20`, `MegaBytes`).
+pub fn size_mb(number: &str, unit: &str) -> Result<u64, String> {
+    let word = unit.to_lowercase().replace(' ', "");
+    let bytes = match word.as_str() {
+        "" | "b" | "byte" | "bytes" => Some(1),
+        "k" | "kib" | "kilobytes" => Some(1 << 10),
+        "m" | "mib" | "megabytes" => Some(1 << 20),
+        "g" | "gib" | "gigabytes" => Some(1 << 30),
+        other => other
+            .strip_prefix("byte*2^")
+            .and_then(|power| 1_u64.checked_shl(power.parse().ok()?)),
+    };
+    let bytes = bytes.and_then(|bytes| bytes.checked_mul(number.parse().ok()?));
+    Ok(bytes
+        .ok_or_else(|| format!("invalid size {number:?} with unit {unit:?}"))?
+        .div_ceil(1 << 20))
+}

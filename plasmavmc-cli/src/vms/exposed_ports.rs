@@ -1,0 +1,89 @@
+//! Where the exposed ports of a VM can be reached.
+
+use plasmavmc_proto::api::host::State;
+use plasmavmc_proto::api::{Host, ListHostsRequest, Vm, VmSpec};
+
+use crate::args::Form;
+use crate::context::Context;
+use crate::loopback::is_loopback;
+
+/// Adds the addresses of the exposed ports to a VM that was shown to a person.
+pub async fn print_endpoints(context: &Context, vm: &Vm) {
+    let spec = vm.spec.as_ref().filter(|spec| !spec.exposed_ports.is_empty());
+    let is_for_people = !context.screen.quiet && context.screen.format == Form::Table;
+    let Some(spec) = spec.filter(|_| is_for_people) else {
+        return;
+    };
+    // The VM itself was shown, so a failure here is no failure of the command.
+    if let Ok(answer) = context
+        .client
+        .call("list hosts", ListHostsRequest { stale: true })
+        .await
+        && let Some(text) = endpoints_text(spec, &answer.hosts)
+    {
+        context.screen.print_note(&text);
+    }
+}
+
+/// Hosts listen where they let clients connect.
+fn endpoints_text(spec: &VmSpec, hosts: &[Host]) -> Option<String> {
+    let ports: Vec<String> = spec
+        .exposed_ports
+        .iter()
+        .map(|exposed| exposed.port.to_string())
+        .collect();
+    let hosts = hosts.iter().filter(|host| host.state() != State::Witness);
+    let addresses = hosts.filter_map(|host| Some(host.addresses.first()?.rsplit_once(':')?.0));
+    let addresses: Vec<&str> = addresses.collect();
+    if addresses.is_empty() {
+        return None;
+    }
+    let open = match ports.as_slice() {
+        [port] => format!("port {port} is open"),
+        ports => format!("ports {} are open", ports.join(", ")),
+    };
+    let only = match addresses.iter().all(|address| is_loopback(address)) {
+        true => ", reachable only from the hosts themselves: they advertise only loopback addresses",
+        false => "",
+    };
+    Some(format!("{open} at {}{only}", addresses.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_proto::api::ExposedPort;
+
+    use super::*;
+
+    #[test]
+    fn exposed_ports_are_shown_with_the_addresses_of_the_hosts() {
+        let host = |address: &str, state: State| Host {
+            addresses: vec![address.to_owned()],
+            state: state.into(),
+            ..Host::default()
+        };
+        let check = |ports: &[u32], hosts: &[Host], expected: Option<&str>| {
+            let exposed = ports.iter().map(|port| ExposedPort {
+                port: *port,
+                guest_port: 80,
+            });
+            let spec = VmSpec {
+                exposed_ports: exposed.collect(),
+                ..VmSpec::default()
+            };
+            assert_eq!(endpoints_text(&spec, hosts).as_deref(), expected);
+        };
+        let lan = [
+            host("10.0.0.1:50051", State::Alive),
+            host("beta.lan:50051", State::Silent),
+            host("10.0.0.3:50051", State::Witness),
+        ];
+        check(&[8080], &lan, Some("port 8080 is open at 10.0.0.1, beta.lan"));
+        check(&[80, 443], &lan, Some("ports 80, 443 are open at 10.0.0.1, beta.lan"));
+        check(&[80], &[], None);
+        let alone = [host("[::1]:50051", State::Alive)];
+        let only = "port 80 is open at [::1], reachable only from the hosts themselves: they advertise \
+             only loopback addresses";
+        check(&[80], &alone, Some(only));
+    }
+}

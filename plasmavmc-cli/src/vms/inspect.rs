@@ -1,0 +1,108 @@
+//! Shows VMs.
+
+use plasmavmc_proto::api::{ExplainVmRequest, GetVmRequest, GetVmTelemetryRequest, ListVmsRequest, Vm};
+
+use super::exposed_ports;
+use crate::args::{ExplainArgs, GetArgs, ListArgs, UsageArgs};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::show::{explain_text, usage_text, vm_text, vms_table};
+
+/// The VM as it is now. `action` is why it is asked for, in case of a failure.
+pub async fn fetch_vm(context: &Context, action: &str, vm: &str) -> Result<Vm, Failure> {
+    let request = GetVmRequest {
+        id: vm.to_owned(),
+        stale: false,
+    };
+    context.client.call(action, request).await
+}
+
+pub async fn get(context: &Context, args: GetArgs) -> Result<(), Failure> {
+    let action = format!("get vm {}", args.vm);
+    let vm = context
+        .client
+        .call(
+            &action,
+            GetVmRequest {
+                id: args.vm,
+                stale: args.stale,
+            },
+        )
+        .await?;
+    if context.screen.quiet && context.screen.format == crate::args::Form::Table {
+        return crate::show::print(&vm.id);
+    }
+    context.screen.print_one(&vm, || vm_text(&vm, context.screen.now_ms))?;
+    exposed_ports::print_endpoints(context, &vm).await;
+    Ok(())
+}
+
+pub async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
+    let is_filtered = args.host.is_some() || !args.states.is_empty() || !args.labels.is_empty();
+    let request = ListVmsRequest {
+        host: args.host.unwrap_or_default(),
+        states: args.states,
+        labels: args.labels.into_iter().collect(),
+        stale: args.stale,
+        ..ListVmsRequest::default()
+    };
+    let vms = all_vms(context, request).await?;
+    let screen = &context.screen;
+    if vms.is_empty() {
+        screen.print_note(if is_filtered {
+            "no VMs match the filter"
+        } else {
+            "no VMs; create one with: plasmavmc vm create web --image debian-12"
+        });
+    }
+    if screen.quiet && screen.format == crate::args::Form::Table {
+        let ids: Vec<&str> = vms.iter().map(|vm| vm.id.as_str()).collect();
+        return crate::show::print(&ids.join("\n"));
+    }
+    screen.print_list(&vms, || vms_table(&vms, args.wide, screen.colours, screen.now_ms))
+}
+
+/// Reads all pages.
+pub async fn all_vms(context: &Context, request: ListVmsRequest) -> Result<Vec<Vm>, Failure> {
+    let mut vms = Vec::new();
+    let mut page_token = String::new();
+    loop {
+        let page = context.client.call(
+            "list VMs",
+            ListVmsRequest {
+                page_token: page_token.clone(),
+                ..request.clone()
+            },
+        );
+        let page = page.await?;
+        let is_last = page.next_page_token.is_empty() || page.next_page_token == page_token;
+        vms.extend(page.vms);
+        if is_last {
+            return Ok(vms);
+        }
+        page_token = page.next_page_token;
+    }
+}
+
+pub async fn explain(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
+    let action = format!("explain vm {}", args.vm);
+    let explained = context.client.call(&action, ExplainVmRequest { id: args.vm }).await?;
+    let screen = &context.screen;
+    screen.print_one(&explained, || explain_text(&explained, screen.colours, screen.now_ms))
+}
+
+pub async fn usage(context: &Context, args: UsageArgs) -> Result<(), Failure> {
+    let action = format!("get the resource usage of vm {}", args.vm);
+    let telemetry = context
+        .client
+        .call(
+            &action,
+            GetVmTelemetryRequest {
+                id: args.vm,
+                from_host: false,
+            },
+        )
+        .await?;
+    let screen = &context.screen;
+    screen.print_one(&telemetry, || usage_text(&telemetry, screen.colours))
+}

@@ -1,0 +1,196 @@
+//! What the environment has created and no longer declares. It is deleted if the caller has said so, and mentioned
+//! otherwise.
+//!
+//! Must never: delete a VM that a declared one refers to. Afterwards the same files would be invalid.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{EnvironmentObject, Nic, NicNetwork, ShortName, VmId, VmRecord, VmRef};
+
+use super::{ApplyAction, ApplyChange, Declaration, EnvironmentPlanner, VmDeletion};
+use crate::admission::AdmissionError;
+use crate::environments::undeclared_objects;
+use crate::view::VmView;
+use crate::vms::lifecycle::check_deletion_protection;
+use crate::vms::visible::is_off;
+
+impl<'a> EnvironmentPlanner<'a> {
+    pub(super) fn plan_prune(&mut self, declared: &Declaration) -> Result<(), AdmissionError> {
+        let Some(known) = self.previous else {
+            return Ok(());
+        };
+
+        let vms: BTreeSet<&str> = declared.vms.iter().map(|vm| vm.name.as_str()).collect();
+        let is_declared = |object: &EnvironmentObject| match object {
+            EnvironmentObject::Vm { id, .. } => {
+                let name = self.view.vms.get(id).and_then(|vm| vm.name());
+                name.is_none_or(|name| vms.contains(name.as_str()))
+            }
+            EnvironmentObject::Network(name) => declared.networks.iter().any(|known| known.name == name.as_str()),
+            EnvironmentObject::Image(name) => declared.images.iter().any(|known| known.name == *name),
+        };
+        let undeclared = undeclared_objects(known, is_declared);
+        if !self.declared.prune {
+            self.warn_undeclared(&undeclared);
+            return Ok(());
+        }
+        for object in undeclared {
+            match object {
+                EnvironmentObject::Vm { id, .. } => self.delete_vm(*id)?,
+                // Somebody else may have created them, in an environment of the same name.
+                _ if self.admission.scope.is_limited() => {}
+                EnvironmentObject::Network(name) => self.delete_network(name)?,
+                EnvironmentObject::Image(name) if self.draft.images.contains_key(name) => {
+                    self.require_admin(format!("delete image {name}"))?;
+                    self.push("image", name, ApplyAction::DeleteImage(name.clone()));
+                }
+                EnvironmentObject::Image(_) => {}
+            }
+        }
+        let deleted = self.deleted_vms();
+        if !deleted.is_empty() {
+            self.check_references(declared, &deleted);
+            self.warn_references(&vms, &deleted);
+        }
+        Ok(())
+    }
+
+    /// Says what could be deleted.
+    fn warn_undeclared(&mut self, undeclared: &[&EnvironmentObject]) {
+        let vms = undeclared.iter().filter_map(|object| match object {
+            EnvironmentObject::Vm { id, .. } => Some(*id),
+            _ => None,
+        });
+        let vms: BTreeSet<VmId> = vms.collect();
+        let names = undeclared.iter().filter_map(|object| match object {
+            EnvironmentObject::Vm { id, .. } => Some(format!("VM {}", self.deletable_vm(*id)?.1.spec().name)),
+            _ if self.admission.scope.is_limited() => None,
+            EnvironmentObject::Network(name) => self.is_network_unused(name, &vms).then(|| format!("network {name}")),
+            EnvironmentObject::Image(name) => self.draft.images.contains_key(name).then(|| format!("image {name}")),
+        });
+        let mut names: Vec<String> = names.collect();
+        names.sort();
+        let them = if names.len() == 1 { "it" } else { "them" };
+        if !names.is_empty() {
+            let names = names.join(", ");
+            self.notes
+                .push(format!("no longer declared: {names}; --prune deletes {them}"));
+        }
+    }
+
+    /// A VM that exists, if the caller may delete it.
+    fn deletable_vm(&self, id: VmId) -> Option<(&'a VmView, &'a VmRecord)> {
+        let vm = self.view.vms.get(&id)?;
+        let record = &vm.record.as_ref()?.value;
+        let is_own = !record.is_deleted() && self.admission.scope.contains(record.spec());
+        is_own.then_some((vm, record))
+    }
+
+    fn delete_vm(&mut self, id: VmId) -> Result<(), AdmissionError> {
+        let Some((vm, record)) = self.deletable_vm(id) else {
+            return Ok(());
+        };
+        check_deletion_protection(record.spec())?;
+        let keeps_disks = !self.declared.delete_disks && !record.spec().own_volumes().is_empty();
+        let (required_option, reason) = match (keeps_disks, record.spec().own_volumes().is_empty()) {
+            (true, _) if self.admission.scope.is_limited() => (
+                "delete_disks",
+                "no longer declared; only users with access to all VMs can keep its disks",
+            ),
+            (true, _) => ("", "no longer declared; its disks are kept"),
+            (false, false) => ("", "no longer declared; its disks are deleted"),
+            (false, true) => ("", "no longer declared"),
+        };
+        let deleted = VmDeletion {
+            id,
+            generation: record.generation().get(),
+            keeps_disks,
+            shuts_down_first: keeps_disks && !is_off(vm),
+        };
+        let step = ApplyAction::DeleteVm(deleted, Box::new(record.spec().clone()));
+        self.changes.push(ApplyChange {
+            reason: reason.to_owned(),
+            required_option,
+            ..step.into()
+        });
+        Ok(())
+    }
+
+    fn deleted_vms(&self) -> BTreeSet<VmId> {
+        let deleted = self.changes.iter().filter_map(|change| match &change.step {
+            ApplyAction::DeleteVm(deleted, _) => Some(deleted.id),
+            _ => None,
+        });
+        deleted.collect()
+    }
+
+    fn check_references(&mut self, declared: &Declaration, deleted: &BTreeSet<VmId>) {
+        for vm in &declared.vms {
+            for reference in &vm.references {
+                let named = reference
+                    .vm
+                    .parse::<VmRef>()
+                    .ok()
+                    .and_then(|named| self.draft.find_vm(&named));
+                let Some(old) = named.filter(|old| deleted.contains(old)) else {
+                    continue;
+                };
+                let problem = format!(
+                    "refers to VM {}, which is no longer declared and would be deleted by \
+                     --prune: declare it, or remove this reference from VM {}",
+                    self.draft.vm_name(old),
+                    vm.name
+                );
+                self.checks
+                    .reject(format!("vms[{}].{}", vm.index, reference.field), problem);
+            }
+        }
+    }
+
+    /// Says which VMs outside of the environment refer to deleted ones.
+    fn warn_references(&mut self, declared: &BTreeSet<&str>, deleted: &BTreeSet<VmId>) {
+        let scope = self.admission.scope;
+        let others = self.draft.vm_records().filter(|record| {
+            let is_other = !deleted.contains(&record.id()) && !declared.contains(record.spec().name.as_str());
+            is_other && !record.is_deleted() && scope.contains(record.spec())
+        });
+        for record in others {
+            let spec = record.spec();
+            let needed = spec
+                .depends_on
+                .iter()
+                .enumerate()
+                .map(|(at, needed)| (format!("depends_on[{at}].vm"), needed.vm));
+            let others = spec.affinity.vms().into_iter().flat_map(|(list, vms)| {
+                vms.iter()
+                    .enumerate()
+                    .map(move |(at, vm)| (format!("{list}[{at}]"), *vm))
+            });
+            for (field, old) in needed.chain(others) {
+                if deleted.contains(&old) {
+                    let (old, name) = (self.draft.vm_name(old), &spec.name);
+                    self.notes
+                        .push(format!("VM {name} refers to VM {old}, which will be deleted: {field}"));
+                }
+            }
+        }
+    }
+
+    /// Whether a network exists that no VM uses, apart from these.
+    fn is_network_unused(&self, name: &ShortName, deleted: &BTreeSet<VmId>) -> bool {
+        let stays = |record: &&VmRecord| !record.is_deleted() && !deleted.contains(&record.id());
+        let uses = |nic: &Nic| matches!(&nic.network, NicNetwork::Named(used) if used == name);
+        let has_use = |record: &VmRecord| record.spec().nics.iter().any(uses);
+        self.draft.networks.contains_key(name) && !self.draft.vm_records().filter(stays).any(has_use)
+    }
+
+    /// A network that other VMs use stays.
+    fn delete_network(&mut self, name: &ShortName) -> Result<(), AdmissionError> {
+        if !self.is_network_unused(name, &self.deleted_vms()) {
+            return Ok(());
+        }
+        self.require_admin(format!("delete network {name}"))?;
+        self.push("network", name, ApplyAction::DeleteNetwork(name.clone()));
+        Ok(())
+    }
+}

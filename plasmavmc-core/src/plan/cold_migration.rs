@@ -1,0 +1,67 @@
+//! Gives a VM that is off to another host, because a client asks for it. This is the move of a drain, with its checks.
+
+use plasmavmc_types::{OperationKind, OperationState};
+
+use super::place::HostSearch;
+use super::{ControlKind, ControlPlanner, should_run, undeleted_record};
+use crate::code::Code;
+use crate::migration::{MigrationRequest, destination};
+use crate::transaction::Transaction;
+use crate::view::{ClusterView, HeartbeatAges};
+use crate::vms::lifecycle::{Admission, Rejection, rejection};
+use crate::vms::visible::is_confirmed_stopped;
+
+/// The move, with its operation, which is done at once. `VM_RUNNING` is reported last: it tells the caller that it is worth
+/// stopping the VM.
+pub fn migrate_cold(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    request: MigrationRequest,
+    now_ms: u64,
+) -> Result<Transaction, Rejection> {
+    let id = request.vm;
+    let refused = |reason, why: &str| {
+        let message = format!("VM {} cannot be moved: {why}", view.vm_name(id));
+        rejection(Code::FailedPrecondition, reason, message)
+    };
+    let cannot = |why: &str| refused("NOT_MIGRATABLE", why);
+    let mut planner = ControlPlanner::new(view, heartbeat_ages, now_ms);
+    let found = view
+        .vms
+        .get(&id)
+        .and_then(|vm| Some((vm, undeleted_record(vm)?, vm.placement.as_ref()?.value.host)));
+    let (vm, record, from) = found.ok_or_else(|| cannot("it is not placed on a host until it starts"))?;
+    if let Some(why) = planner.recovery_hold_reason(vm, &record.value) {
+        return Err(cannot(&why));
+    }
+    let query = planner
+        .scheduler
+        .query(&planner.loads, id)
+        .ok_or_else(|| cannot("it no longer exists"))?;
+    let remedy = "Cold migration does not copy disks: they must be in a shared pool or have a replica on \
+         the destination host";
+    let to = destination(view, &query, from, request).map_err(|why| cannot(&format!("{why}. {remedy}")))?;
+    if planner.open_operations.contains_key(&id) {
+        return Err(cannot("an operation is in progress: wait for it to finish"));
+    }
+    if should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm) {
+        return Err(refused("VM_RUNNING", "stop it first"));
+    }
+    if let HostSearch::Found(choice) = planner.find_host(id, |host| host == to) {
+        planner.relocate(ControlKind::Relocate, vm, record, choice, "cold migration requested");
+    }
+    let action = planner
+        .actions
+        .pop()
+        .ok_or_else(|| cannot("no heartbeat from the destination host yet: try again"))?;
+    let done = Admission {
+        record: None,
+        state: OperationState::Done,
+        step: format!("moved to {}", view.host_name(to)),
+        expects: Vec::new(),
+    };
+    let name = record.value.spec().name.clone();
+    Ok(action
+        .change
+        .create(done.operation(request.operation, OperationKind::Migrate, id, name, now_ms)))
+}

@@ -1,0 +1,101 @@
+//! What happens to disks that are kept after their VM was deleted.
+
+use plasmavmc_types::{Disk, DiskBus, DiskFormat, DiskLocation, VmId, VmRecord, Volume};
+
+use super::ControlPlanner;
+use crate::stored::KeptDisks;
+use crate::view::VmView;
+
+/// Explains how to give the kept disks to another VM.
+pub(super) fn reattach_hint(kept: &KeptDisks) -> String {
+    let options = &kept.options;
+    format!(
+        "its disks are kept and are not reused automatically; to attach them to a new VM: \
+         {options}"
+    )
+}
+
+impl ControlPlanner<'_> {
+    /// The disks of a deleted VM, if they are kept.
+    pub(super) fn kept_disks(&self, id: VmId, vm: &VmView) -> Option<KeptDisks> {
+        let record = &vm.record.as_ref()?.value;
+        let volumes = &vm.status.as_ref()?.value.volumes;
+        if record.deletes_disks() || volumes.is_empty() {
+            return None;
+        }
+        // In the order of the specification: the first disk is the one that a guest boots from.
+        let disks = &record.spec().disks;
+        let position = |volume: &&Volume| disks.iter().position(|disk| disk.own_volume().as_ref() == Some(volume));
+        let mut ordered: Vec<&Volume> = volumes.iter().collect();
+        ordered.sort_by_key(|volume| position(volume).unwrap_or(usize::MAX));
+        let flags: Vec<String> = ordered
+            .into_iter()
+            .map(|volume| disk_flag(id, record, volume))
+            .collect();
+        let host = vm.placement.as_ref().map(|at| at.value.host);
+        let heartbeat = host.and_then(|host| self.view.hosts.get(&host)?.heartbeat.as_ref());
+        let is_shared =
+            |volume: &Volume| heartbeat.is_some_and(|last| last.value.facts.shared_pools.contains(&volume.pool));
+        Some(KeptDisks {
+            vm_name: record.spec().name.clone(),
+            at_ms: self.now_ms,
+            options: flags.join(" "),
+            raw_volumes: record.raw_volumes(),
+            host: host.filter(|_| !volumes.iter().all(is_shared)),
+        })
+    }
+}
+
+/// The argument of `plasmavmc vm create` that takes over a volume.
+fn disk_flag(id: VmId, record: &VmRecord, volume: &Volume) -> String {
+    let Volume { pool, volume: name } = volume;
+    let mut flag = format!("--disk pool={pool},volume={name},kept-from={id}");
+    let mut disks = record.spec().disks.iter();
+    // The size of a volume that the VM no longer used is not known here.
+    let Some(disk) = disks.find(|disk: &&Disk| disk.own_volume().as_ref() == Some(volume)) else {
+        let format = if record.raw_volumes().contains(volume) {
+            ",format=raw"
+        } else {
+            ""
+        };
+        return format!("{flag},size=SIZE{format}");
+    };
+    flag = format!("{flag},size={}M", disk.size_mb);
+    if disk.format == DiskFormat::Raw {
+        flag.push_str(",format=raw");
+    }
+    // A guest that was installed without other drivers finds its disk only there.
+    flag.push_str(match disk.bus {
+        DiskBus::VirtioBlk => "",
+        DiskBus::VirtioScsi => ",bus=virtio-scsi",
+        DiskBus::Sata => ",bus=sata",
+    });
+    if let Some(iops) = disk.iops {
+        flag.push_str(&format!(",iops={iops}"));
+    }
+    if let Some(bandwidth_mb) = disk.bandwidth_mb {
+        flag.push_str(&format!(",bandwidth={bandwidth_mb}M"));
+    }
+    if let Some(image) = disk.backing.first() {
+        let from = match &image.location {
+            DiskLocation::Volume { pool, volume } => format!("{pool}:{volume}"),
+            DiskLocation::File { path } => path.display().to_string(),
+        };
+        flag = format!("{flag},from={from}");
+        if image.format == DiskFormat::Raw {
+            flag.push_str(",from-format=raw");
+        }
+    }
+    flag
+}
+
+/// Disks that the VM named by path. PlasmaVMC did not create them and does not remove them.
+pub(super) fn remaining_files_message(vm: &VmView) -> Option<String> {
+    let disks = &vm.record.as_ref()?.value.spec().disks;
+    let path = |disk: &Disk| match &disk.location {
+        DiskLocation::File { path } => Some(path.display().to_string()),
+        DiskLocation::Volume { .. } => None,
+    };
+    let files: Vec<String> = disks.iter().filter_map(path).collect();
+    (!files.is_empty()).then(|| format!("its files were not deleted: {}", files.join(", ")))
+}

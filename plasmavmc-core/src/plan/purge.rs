@@ -1,0 +1,92 @@
+//! Removes deleted VMs from the store once nothing of them can run.
+
+use plasmavmc_types::{Operation, OperationKind, OperationState, VmId};
+
+use super::kept_disks::{reattach_hint, remaining_files_message};
+use super::{ControlKind, ControlPlanner};
+use crate::code::Code;
+use crate::stored::{Entry, Key};
+use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
+use crate::view::{ClusterView, Stored, VmView};
+use crate::vms::visible::{is_confirmed_stopped, is_host_removed};
+
+impl<'a> ControlPlanner<'a> {
+    pub(super) fn purge_deleted(&mut self) {
+        let can_purge = |vm: &VmView| {
+            let is_deleted = vm.record.as_ref().is_some_and(|record| record.value.is_deleted());
+            let is_gone = (is_terminated(vm) && !has_volumes(vm)) || is_host_removed(self.view, vm);
+            is_deleted && is_gone && !has_replicas(self.view, vm)
+        };
+        let purgeable: Vec<_> = self.view.vms.iter().filter(|(_, vm)| can_purge(vm)).collect();
+        for (id, vm) in purgeable {
+            self.purge(*id, vm);
+        }
+    }
+
+    fn purge(&mut self, id: VmId, vm: &'a VmView) {
+        let Some(record) = &vm.record else { return };
+        let name = &record.value.spec().name;
+        let mut change = Transaction::new().purge_vm(id, vm);
+        if let Some(placement) = vm.placement.as_ref().filter(|_| is_host_removed(self.view, vm)) {
+            change = change.expect(Key::HostRecord(placement.value.host), 0);
+        }
+        let kept = self.kept_disks(id, vm);
+        if let Some(kept) = &kept {
+            change = change
+                .expect_seen(Key::KeptDisks(id), self.view.kept_disks.get(&id))
+                .put(Entry::KeptDisks(id, kept.clone()));
+        }
+        let open = self.open_operations.get(&id).cloned().unwrap_or_default();
+        for operation in open.into_iter().take(MAX_OPERATIONS_PER_TXN) {
+            let (state, mut step) = deleted_vm_outcome(operation);
+            let left: Vec<String> = kept
+                .iter()
+                .map(reattach_hint)
+                .chain(remaining_files_message(vm))
+                .collect();
+            if state == OperationState::Done && !left.is_empty() {
+                step = left.join("; ");
+            }
+            change = change.replace_operation(operation, operation.value.with_state(state, step, self.now_ms));
+            self.touched.insert(operation.value.id);
+        }
+        let text = format!("VM {name} was deleted and is not running: removed from the cluster");
+        let mut decision = self.decision(ControlKind::Purge, id, None, text);
+        decision.evidence = self.vm_evidence(vm);
+        self.push_action(ControlKind::Purge, Some(id), change.with_decision(decision));
+    }
+}
+
+/// Whether nothing of the VM runs or can be started: a claim would fail because the placement is gone.
+pub(super) fn is_terminated(vm: &VmView) -> bool {
+    vm.placement.is_none() || vm.current_status().is_none() || is_confirmed_stopped(vm)
+}
+
+/// Whether the VM's host still has to remove volumes of it.
+fn has_volumes(vm: &VmView) -> bool {
+    let deletes_disks = vm.record.as_ref().is_some_and(|record| record.value.deletes_disks());
+    deletes_disks
+        && vm
+            .status
+            .as_ref()
+            .is_some_and(|status| !status.value.volumes.is_empty())
+}
+
+/// Whether a host that is in contact still has to remove its copy of the disks. The files of other hosts stay, and are
+/// listed as volumes without a VM.
+fn has_replicas(view: &ClusterView, vm: &VmView) -> bool {
+    let hosts = vm.replicas.iter().flat_map(|copies| copies.value.replicas.keys());
+    let mut sessions = hosts.filter_map(|host| view.hosts.get(host)?.session.as_ref());
+    sessions.any(|session| session.value.is_open())
+}
+
+/// How an operation ends if its VM no longer exists.
+pub(super) fn deleted_vm_outcome(operation: &Stored<Operation>) -> (OperationState, String) {
+    match operation.value.action() {
+        Some(OperationKind::Delete) => (OperationState::Done, "deleted".to_owned()),
+        _ => {
+            let error = Code::Aborted.error("VM_DELETED", "the VM was deleted during the operation");
+            (OperationState::Failed(error), "the VM was deleted".to_owned())
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Moves stopped VMs away from hosts that are being drained, and from hosts that cannot start them.
+//!
+//! A move is allowed in three cases. The host reports that nothing of the VM runs. Or the host has not claimed the VM
+//! yet: a claim and the move compare each other's keys, so that one of them fails. Or the operator removed the host as
+//! dead, which means that its record is gone.
+//!
+//! A VM that its host gave up is tried once on each of the other hosts, because the host may be the cause. So a VM that
+//! was moved because its host was silent, and that no other host can start, returns when that host is well again.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    DeparturePolicy, HaPolicy, HostId, HostMode, ObservedState, RestartPolicy, VmId, VmRecord, VmStatus,
+};
+
+use super::finish::is_current_generation;
+use super::place::{HostAssignment, HostChoice, HostSearch};
+use super::{ControlKind, ControlPlanner, should_run};
+use crate::stored::Key;
+use crate::view::{Stored, VmView};
+use crate::vms::boot;
+use crate::vms::conditions::{NO_DISKS, WAITING, has};
+use crate::vms::visible::{HostState, host, is_confirmed_stopped, is_host_removed};
+
+/// How many VMs one plan may move.
+const MAX_MOVED: usize = 64;
+/// A VM that fails everywhere is tried on this many hosts...
+const MAX_HOSTS_TRIED: usize = 16;
+/// ...within this time, unless its record changes.
+const RETRY_WINDOW_MS: u64 = 3_600_000;
+
+impl ControlPlanner<'_> {
+    pub(super) fn move_stopped(&mut self) {
+        let mut left = MAX_MOVED;
+        for (id, vm, record) in self.in_boot_order(|vm, _| vm.placement.is_some()) {
+            if left == 0 {
+                return;
+            }
+            if self.check_recovery_hold(id, vm, &record.value) {
+                continue;
+            }
+            let is_lost = is_host_removed(self.view, vm);
+            let starts = waits_for_start(vm, &record.value) || (is_lost && should_run(&record.value));
+            if let Some(why) = self.retry_reason(id, vm, &record.value) {
+                left -= usize::from(self.retry_elsewhere(id, vm, record, &why));
+                continue;
+            }
+            match self.evacuation_reason(id, vm, starts) {
+                Some(why) => left -= usize::from(self.evacuate(id, vm, record, starts, &why)),
+                None if starts => {
+                    if let Some(text) = boot::unmet_dependencies(self.view, id, self.now_ms) {
+                        self.record_waiting(id, vm, text, Vec::new());
+                    }
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Why a VM has to leave its host, if it has to and may.
+    fn evacuation_reason(&self, id: VmId, vm: &VmView, starts: bool) -> Option<String> {
+        let placement = vm.placement.as_ref()?;
+        if is_host_removed(self.view, vm) {
+            return Some(format!("host {} was removed from the cluster", placement.value.host));
+        }
+        let is_still = vm.current_status().is_none() || matches!(stopped_state(vm), Some(ObservedState::Stopped));
+        if !(starts || is_still) || self.has_running_command(id) {
+            return None;
+        }
+        let owner = placement.value.host;
+        let name = self.view.host_name(owner);
+        let host_view = self.view.hosts.get(&owner)?;
+        match host_view.departure().map(|departure| departure.leaving) {
+            Some(DeparturePolicy::Stay) => return None,
+            Some(DeparturePolicy::Move) => return starts.then(|| format!("host {name} is shutting down")),
+            None => {}
+        }
+        match host_view.record.as_ref().map(|record| record.value.mode()) {
+            Some(HostMode::Draining) => Some(format!("host {name} is draining")),
+            Some(HostMode::Maintenance) => Some(format!("host {name} is in maintenance")),
+            Some(HostMode::Active) if starts => {
+                let status = host(self.view, self.heartbeat_ages, owner);
+                (status.state != HostState::Alive).then(|| format!("host {name}: {}", status.reason))
+            }
+            Some(HostMode::Active) | None => None,
+        }
+    }
+
+    /// Why a VM that its host gave up should be tried on another one.
+    fn retry_reason(&self, id: VmId, vm: &VmView, record: &VmRecord) -> Option<String> {
+        let spec = record.spec();
+        if spec.ha == HaPolicy::Off || spec.restart == RestartPolicy::Never || !should_run(record) {
+            return None;
+        }
+        let status = &vm.current_status()?.value;
+        let reason = match &status.state {
+            ObservedState::Failed { reason } => reason.clone(),
+            ObservedState::Starting if status.leased => match missing_disks_message(status) {
+                Some(why) => why.to_owned(),
+                None => self.missing_network(vm, status, record)?,
+            },
+            _ => return None,
+        };
+        let host = self.view.host_name(vm.placement.as_ref()?.value.host);
+        (is_current_generation(status, record) && !self.has_running_command(id))
+            .then(|| format!("failed on {host}: {reason}"))
+    }
+
+    /// The network that a waiting VM needs and its host does not have.
+    fn missing_network(&self, vm: &VmView, status: &VmStatus, record: &VmRecord) -> Option<String> {
+        let host = self.view.hosts.get(&vm.placement.as_ref()?.value.host)?;
+        let (name, facts) = (
+            host.record.as_ref()?.value.name(),
+            &host.heartbeat.as_ref()?.value.facts,
+        );
+        let mut networks = record.spec().nics.iter().map(|nic| &nic.network);
+        let missing = networks.find(|network| !self.view.has_network(name, facts, network))?;
+        has(status, WAITING).then(|| format!("the host has no {missing}"))
+    }
+
+    fn retry_elsewhere(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, why: &str) -> bool {
+        let failed_hosts = self.failed_hosts(id, vm, record);
+        if failed_hosts.len() > MAX_HOSTS_TRIED {
+            return false;
+        }
+        match self.find_host(id, |host| !failed_hosts.contains(&host)) {
+            HostSearch::Found(choice) => self.relocate(ControlKind::Retry, vm, record, choice, why),
+            HostSearch::NotYet | HostSearch::Unschedulable { .. } => false,
+        }
+    }
+
+    /// The hosts that gave up the VM in its current generation: its current host, and its host before each retry.
+    fn failed_hosts(&self, id: VmId, vm: &VmView, record: &Stored<VmRecord>) -> BTreeSet<HostId> {
+        let mut hosts: BTreeSet<HostId> = vm.placement.iter().map(|placement| placement.value.host).collect();
+        let mut was_on = None;
+        let decisions = self.view.decisions.values();
+        for decision in decisions.filter(|decision| decision.value.vm == Some(id)) {
+            let is_retry = decision.value.kind == ControlKind::Retry.as_str();
+            let is_recent = decision.value.at_ms.saturating_add(RETRY_WINDOW_MS) >= self.now_ms;
+            if is_retry && is_recent && decision.revision > record.revision {
+                hosts.extend(was_on);
+            }
+            was_on = decision.value.host.or(was_on);
+        }
+        hosts
+    }
+
+    fn evacuate(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, starts: bool, why: &str) -> bool {
+        match self.find_host(id, |_| true) {
+            HostSearch::Found(choice) => return self.relocate(ControlKind::Relocate, vm, record, choice, why),
+            HostSearch::Unschedulable {
+                reason: nowhere,
+                evidence,
+            } if starts => {
+                self.record_waiting(id, vm, format!("{why}; {nowhere}"), evidence);
+            }
+            HostSearch::NotYet | HostSearch::Unschedulable { .. } => {}
+        }
+        false
+    }
+
+    pub(super) fn relocate(
+        &mut self,
+        kind: ControlKind,
+        vm: &VmView,
+        record: &Stored<VmRecord>,
+        choice: HostChoice,
+        why: &str,
+    ) -> bool {
+        let Some(from) = &vm.placement else { return false };
+        let placement = from
+            .value
+            .next_in(self.view.settings().recovery.generation, choice.host);
+        let text = format!("moved to {} while not running: {why}", choice.name);
+        let is_lost = is_host_removed(self.view, vm);
+        let left = from.value.host;
+        let assignment = HostAssignment {
+            kind,
+            vm,
+            record,
+            choice,
+            text,
+        };
+        self.assign(assignment, placement, |change| match is_lost {
+            true => change.expect(Key::HostRecord(left), 0),
+            false => change,
+        })
+    }
+}
+
+/// The message of a host that does not find the VM's volumes. Nothing of the VM runs then until the host claims it
+/// again.
+fn missing_disks_message(status: &VmStatus) -> Option<&str> {
+    let mut conditions = status.conditions.iter();
+    let found = conditions.find(|condition| condition.name.as_str() == NO_DISKS)?;
+    Some(&found.text)
+}
+
+fn stopped_state(vm: &VmView) -> Option<&ObservedState> {
+    is_confirmed_stopped(vm).then(|| vm.current_status().map(|status| &status.value.state))?
+}
+
+/// Whether the VM is placed and wanted on, and its host still has to start it. A VM that failed waits for a person.
+fn waits_for_start(vm: &VmView, record: &VmRecord) -> bool {
+    let Some(status) = vm.current_status() else {
+        return should_run(record);
+    };
+    let has_failed =
+        matches!(status.value.state, ObservedState::Failed { .. }) && is_current_generation(&status.value, record);
+    should_run(record) && is_confirmed_stopped(vm) && !has_failed
+}

@@ -1,0 +1,59 @@
+//! Records why a VM waits: in its open operations, and as a decision.
+//!
+//! The reasons contain numbers that change with everything that happens on the hosts. A note is therefore renewed only
+//! from time to time.
+
+use plasmavmc_types::{Operation, VmId};
+
+use super::{ControlKind, ControlPlanner};
+use crate::stored::Key;
+use crate::transaction::Transaction;
+use crate::values::WAIT;
+use crate::view::{Stored, VmView};
+
+/// How many waiting VMs get a decision that says why they wait: the first ones in boot order. Only a limited number of
+/// decisions is kept. With more notes than that, each new one would push out another, which would be written again, and
+/// so on forever. For the other VMs, the reason is calculated when a client asks for it.
+pub const MAX_WAIT_DECISIONS: usize = 500;
+/// The minimum time between two notes in one operation.
+const STEP_INTERVAL_MS: u64 = 1000;
+/// The minimum time between two decisions with different numbers.
+const DECISION_INTERVAL_MS: u64 = 60_000;
+
+impl ControlPlanner<'_> {
+    pub(super) fn record_waiting(&mut self, id: VmId, vm: &VmView, text: String, evidence: Vec<String>) {
+        self.waiting += 1;
+        let is_recorded = self.waiting <= MAX_WAIT_DECISIONS;
+        let newest = self.latest_decisions.get(&id).filter(|decision| decision.kind == WAIT);
+        let decides = is_recorded
+            && newest.is_none_or(|decision| {
+                decision.text != text && self.now_ms.saturating_sub(decision.at_ms) >= DECISION_INTERVAL_MS
+            });
+        let is_first = is_recorded && newest.is_none();
+        let is_due = |operation: &&Stored<Operation>| {
+            let operation = &operation.value;
+            let is_throttled = self.now_ms.saturating_sub(operation.updated_at_ms) < STEP_INTERVAL_MS;
+            operation.step != text && (is_first || operation.step.is_empty() || !is_throttled)
+        };
+        let due: Vec<_> = self.start_operations(id).into_iter().filter(is_due).collect();
+        if due.is_empty() && !decides {
+            return;
+        }
+        let mut change = Transaction::new()
+            .expect_seen(Key::VmRecord(id), vm.record.as_ref())
+            .expect_seen(Key::Placement(id), vm.placement.as_ref());
+        for operation in due {
+            let state = operation.value.state.clone();
+            let updated = operation.value.with_state(state, text.as_str(), self.now_ms);
+            change = change.replace_operation(operation, updated);
+            self.touched.insert(operation.value.id);
+        }
+        if decides {
+            let mut decision = self.decision(ControlKind::RecordWaiting, id, None, text);
+            decision.evidence = self.vm_evidence(vm);
+            decision.evidence.extend(evidence);
+            change = change.with_decision(decision);
+        }
+        self.push_action(ControlKind::RecordWaiting, Some(id), change);
+    }
+}

@@ -1,0 +1,420 @@
+//! Carries out clients' orders for a VM on this host.
+//!
+//! ```text
+//!  pending --verdict--> finished at once, failed at once, or taken (Running, with this host as its runner)
+//!  taken --> order at the machine --> outcome, or the process gone --> finished or failed
+//! ```
+//! After a restart, the server finds orders that its earlier run took. It continues those that can be continued (a
+//! stop, a restart) and repeats those that can be repeated (pause, resume). For the rest it reports that the result is
+//! unknown.
+
+use plasmavmc_types::{
+    AgentHealth, AgentPolicy, Condition, DesiredPower, Operation, OperationError, OperationKind, OperationState,
+    VmState,
+};
+
+use super::context::PlacedVm;
+use super::input::{MachineActivity, MachinePhase, ObservedMachine};
+use super::{AgentCheck, CommandRequest, HostAction, LifecycleCommand, WriteKind, disk_space};
+use crate::code::Code;
+use crate::transaction::Transaction;
+use crate::view::Stored;
+use crate::vms::conditions;
+use crate::vms::lifecycle::{AdmissionVerdict, verdict};
+
+/// How long after its deadline an order that is being carried out may still report its own outcome.
+const GRACE_MS: u64 = 3000;
+/// How long a guest may take to go down that was asked to by an earlier run of the server, or for an order that was
+/// given up. Its agent still answers for a while.
+pub(super) const GUEST_SHUTDOWN_GRACE_MS: u64 = 30_000;
+
+/// What is to be written about an operation, if anything.
+pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    if placed.record.value.is_deleted() {
+        return None;
+    }
+    let Some(operation) = next_command(placed) else {
+        return restore_desired_power(placed);
+    };
+    match operation.value.state {
+        OperationState::Pending => begin(placed, operation),
+        OperationState::Running if !placed.is_claimed_here(operation) => {
+            let error = Code::Aborted.error("HOST_CHANGED", "the VM was moved to another host during the operation");
+            Some(fail(placed, operation, error))
+        }
+        OperationState::Running => advance(placed, operation),
+        _ => None,
+    }
+}
+
+/// The next action on the machine.
+pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let operation = next_command(placed).filter(|operation| placed.is_claimed_here(operation))?;
+    // A guest that has powered off takes no orders. Its process ends soon, and that decides what follows.
+    let ignores_commands = |machine: &&ObservedMachine| {
+        matches!(
+            machine.observed,
+            MachinePhase::Prepared | MachinePhase::Frozen | MachinePhase::PoweredOff
+        )
+    };
+    let machine = placed.live_machine().filter(|machine| !ignores_commands(machine))?;
+    let status = &placed.status()?.value;
+    let is_ended = placed
+        .context
+        .local
+        .outcome
+        .as_ref()
+        .is_some_and(|outcome| outcome.operation == operation.value.id);
+    if is_ended {
+        return None;
+    }
+    let command = match operation.value.action()? {
+        OperationKind::Stop { force: false } => stop(placed, operation),
+        OperationKind::Restart { force: false } if conditions::has(status, conditions::RESTARTING) => {
+            stop_to_restart(placed, operation)?
+        }
+        // Not again after a restart of the server: the guest may have booted anew already.
+        OperationKind::Reboot if placed.context.local.claimed_command == Some(operation.value.id) => {
+            LifecycleCommand::Reboot
+        }
+        OperationKind::Reset => LifecycleCommand::Reset,
+        OperationKind::Pause => LifecycleCommand::Pause,
+        OperationKind::Resume => LifecycleCommand::Resume,
+        _ => return None,
+    };
+    Some(HostAction::Command(Box::new(CommandRequest {
+        vm: placed.context.id,
+        operation: operation.value.id,
+        attempt: machine.attempt,
+        command,
+        deadline_ms: operation.value.deadline_ms,
+    })))
+}
+
+/// The order to handle now: a forced stop first, otherwise the oldest.
+fn next_command<'a>(placed: &PlacedVm<'a>) -> Option<&'a Stored<Operation>> {
+    let commands = || {
+        placed
+            .operations()
+            .filter(|operation| operation.value.has_action(OperationKind::is_host_command))
+    };
+    let is_waiting_to_be_cancelled =
+        |operation: &Operation| operation.cancel_requested && operation.state == OperationState::Pending;
+    let active = || commands().filter(|operation| !is_waiting_to_be_cancelled(&operation.value));
+    let is_forced_stop =
+        |operation: &&Stored<Operation>| operation.value.action() == Some(OperationKind::Stop { force: true });
+    active().find(is_forced_stop).or_else(|| active().next())
+}
+
+/// Handles an order that no host has taken yet.
+fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let kind = operation.value.action()?;
+    if placed.now_ms() >= operation.value.deadline_ms {
+        let error = Code::DeadlineExceeded.error("NOT_BEGUN", format!("the {kind} timed out while queued; try again"));
+        return Some(fail(placed, operation, error));
+    }
+    let is_forced_stop = kind == OperationKind::Stop { force: true };
+    if placed.context.local.activity.is_some() && !is_forced_stop {
+        return None;
+    }
+    let state = placed.local_state();
+    // The VM is claimed and has no process: there is nothing to stop, and it must not be started any more.
+    let is_idle = placed.context.machine().is_none() && placed.context.local.activity.is_none();
+    if matches!(kind, OperationKind::Stop { .. }) && state == VmState::Starting && is_idle {
+        return Some(finish(placed, operation, "not running; the VM stays stopped"));
+    }
+    match verdict(kind, state) {
+        AdmissionVerdict::AlreadyDone(step) => Some(finish(placed, operation, step)),
+        AdmissionVerdict::Refused(reason, what_to_do) => {
+            let name = &placed.record.value.spec().name;
+            let message = format!("VM {name} is {state}: {what_to_do}");
+            Some(fail(placed, operation, Code::FailedPrecondition.error(reason, message)))
+        }
+        _ if kind == OperationKind::Resume && disk_space::shortage(placed).is_some() => {
+            let message = format!("{}: free up space first", disk_space::shortage(placed)?);
+            Some(fail(
+                placed,
+                operation,
+                Code::FailedPrecondition.error("NO_ROOM", message),
+            ))
+        }
+        // It will be thawed or killed soon.
+        _ if state == VmState::Frozen && !kind.is_forced() => None,
+        // Its guest does not execute yet, but will soon.
+        _ if state == VmState::Starting && !kind.is_forced() => None,
+        _ if placed.status().is_none() => None,
+        _ => claim(placed, operation),
+    }
+}
+
+fn claim(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let kind = operation.value.action()?;
+    let step = match kind {
+        OperationKind::Stop { force: true } | OperationKind::Restart { force: true } => "forcing power off",
+        OperationKind::Stop { .. } | OperationKind::Restart { .. } | OperationKind::Reboot => {
+            match agent_policy(placed) {
+                AgentPolicy::None => "requesting guest shutdown",
+                _ => "contacting the guest agent",
+            }
+        }
+        _ => "in progress",
+    };
+    let mut taken = operation
+        .value
+        .with_state(OperationState::Running, step, placed.now_ms());
+    taken.runner = Some((placed.context.snapshot.host, placed.session().epoch));
+    let mut change = placed.transaction().replace_operation(operation, taken);
+    let id = operation.value.id;
+    let marker = match kind {
+        OperationKind::Restart { .. } => Some((conditions::RESTARTING, format!("restarting (operation {id})"))),
+        OperationKind::Reboot => Some((
+            conditions::REBOOTING,
+            format!("the guest is rebooting (operation {id})"),
+        )),
+        _ => None,
+    };
+    if let Some((name, text)) = marker {
+        let marked = placed.edit_status(|fields| {
+            fields
+                .conditions
+                .retain(|condition| !conditions::is_operation_marker(condition));
+            conditions::set(&mut fields.conditions, name, text);
+        })?;
+        change = placed.put_status(change, marked);
+    }
+    if kind == (OperationKind::Stop { force: true }) {
+        change = placed.with_power(change, DesiredPower::Off);
+    }
+    Some(placed.write(WriteKind::ClaimCommand(id), change))
+}
+
+/// Continues an order that this host has taken.
+fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let local = placed.context.local;
+    let (id, kind) = (operation.value.id, operation.value.action()?);
+    let outcome = local.outcome.as_ref().filter(|outcome| outcome.operation == id);
+    if let Some(Err(error)) = outcome.map(|outcome| &outcome.result) {
+        return Some(fail(placed, operation, error.clone()));
+    }
+    let is_executing = local.activity == Some(MachineActivity::Command(id));
+    let grace_ms = if is_executing { GRACE_MS } else { 0 };
+    if placed.now_ms() >= operation.value.deadline_ms.saturating_add(grace_ms) {
+        return Some(fail(placed, operation, timeout_error(placed, kind)));
+    }
+    if is_executing {
+        return None;
+    }
+    let is_done = outcome.is_some();
+    match kind {
+        OperationKind::Stop { .. } => finish_if_stopped(placed, operation),
+        OperationKind::Restart { .. } => advance_restart(placed, operation, conditions::RESTARTING),
+        OperationKind::Reboot if is_done => Some(finish(placed, operation, "rebooted")),
+        OperationKind::Reboot => advance_restart(placed, operation, conditions::REBOOTING),
+        _ if is_done => Some(finish(placed, operation, "done")),
+        _ if placed.live_machine().is_none() => {
+            let error = Code::Aborted.error("VM_STOPPED", "the VM stopped during the operation");
+            Some(fail(placed, operation, error))
+        }
+        OperationKind::Pause if placed.local_state() == VmState::Paused => Some(finish(placed, operation, "paused")),
+        OperationKind::Resume if placed.local_state() == VmState::Running => Some(finish(placed, operation, "running")),
+        OperationKind::Reset => {
+            (local.claimed_command != Some(id)).then(|| fail(placed, operation, unknown_outcome_error(kind)))
+        }
+        // Orders that can be repeated are carried out again.
+        _ => None,
+    }
+}
+
+fn finish_if_stopped(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let is_stopped = placed.live_machine().is_none() && placed.local_state() == VmState::Stopped;
+    let is_at_rest = placed.live_machine().is_none() && placed.context.local.activity.is_none();
+    (is_stopped || is_at_rest).then(|| finish(placed, operation, "stopped"))
+}
+
+/// Handles a restart, or a reboot whose process ended. The status says how far it is.
+fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &str) -> Option<HostAction> {
+    let status = &placed.status()?.value;
+    let id = operation.value.id;
+    if placed.record.value.power() == DesiredPower::Off {
+        let error = Code::Aborted.error("OVERTAKEN", "the VM was stopped during the operation");
+        return Some(fail(placed, operation, error));
+    }
+    if conditions::has(status, name) {
+        let is_lost = name == conditions::REBOOTING
+            && placed.context.local.claimed_command != Some(id)
+            && placed.live_machine().is_some();
+        let is_grace_expired = placed.now_ms() >= operation.value.updated_at_ms.saturating_add(GUEST_SHUTDOWN_GRACE_MS);
+        return (is_lost && is_grace_expired)
+            .then(|| fail(placed, operation, unknown_outcome_error(OperationKind::Reboot)));
+    }
+    let reason = match placed.local_state() {
+        VmState::Failed => "the VM failed to start again: see its status for the reason",
+        VmState::Running => return wait_for_agent(placed, operation),
+        VmState::Stopped if placed.context.snapshot.shutdown_deadline_ms.is_some() => {
+            let message = "its host is shutting down; the desired state remains running, and the VM will \
+                 start on the host where it is placed next";
+            return Some(fail(placed, operation, Code::Aborted.error("HOST_DEPARTS", message)));
+        }
+        _ => return None,
+    };
+    Some(fail(
+        placed,
+        operation,
+        Code::FailedPrecondition.error("VM_FAILED", reason),
+    ))
+}
+
+fn wait_for_agent(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let answers = placed
+        .live_machine()
+        .is_some_and(|machine| machine.agent == AgentHealth::Responding);
+    if answers || agent_policy(placed) != AgentPolicy::Required {
+        return Some(finish(placed, operation, "running again"));
+    }
+    let step = "running again; waiting for the guest agent";
+    if operation.value.step == step {
+        return None;
+    }
+    let updated = operation
+        .value
+        .with_state(OperationState::Running, step, placed.now_ms());
+    let change = placed.transaction().replace_operation(operation, updated);
+    Some(placed.write(WriteKind::Report, change))
+}
+
+/// A graceful stop. Once the gate is passed, the VM is wanted off, which also records that the gate was passed.
+fn stop(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleCommand {
+    if placed.record.value.power() == DesiredPower::Off {
+        return LifecycleCommand::Stop {
+            agent_check: AgentCheck::Passed,
+            passed: None,
+        };
+    }
+    let next = operation
+        .value
+        .with_state(OperationState::Running, "the guest is powering off", placed.now_ms());
+    let change = placed.transaction().replace_operation(operation, next);
+    let passed = placed.with_power(change, DesiredPower::Off);
+    LifecycleCommand::Stop {
+        agent_check: AgentCheck::Pending,
+        passed: Some(Box::new(passed)),
+    }
+}
+
+/// The same for a restart. The VM stays wanted on, so a condition records that the gate was passed.
+fn stop_to_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<LifecycleCommand> {
+    let status = &placed.status()?.value;
+    if conditions::has(status, conditions::POWERING_OFF) {
+        return Some(LifecycleCommand::Stop {
+            agent_check: AgentCheck::Passed,
+            passed: None,
+        });
+    }
+    let next = operation
+        .value
+        .with_state(OperationState::Running, "the guest is powering off", placed.now_ms());
+    let marked = placed.edit_status(|fields| {
+        conditions::set(
+            &mut fields.conditions,
+            conditions::POWERING_OFF,
+            "the guest is powering off",
+        )
+    })?;
+    let change = placed.transaction().replace_operation(operation, next);
+    Some(LifecycleCommand::Stop {
+        agent_check: AgentCheck::Pending,
+        passed: Some(Box::new(placed.put_status(change, marked))),
+    })
+}
+
+fn finish(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> HostAction {
+    let ended = operation.value.with_state(OperationState::Done, step, placed.now_ms());
+    let mut change = placed.transaction().replace_operation(operation, ended);
+    if matches!(operation.value.action(), Some(OperationKind::Stop { .. })) {
+        change = placed.with_power(change, DesiredPower::Off);
+    }
+    // A VM that a client has paused must not resume by itself.
+    let is_pause = operation.value.action() == Some(OperationKind::Pause);
+    let change = remove_conditions(placed, change, |condition| {
+        conditions::is_operation_marker(condition) || (is_pause && condition.name.as_str() == conditions::NO_SPACE)
+    });
+    placed.write(WriteKind::FinishCommand(operation.value.id), change)
+}
+
+/// A failed order changes nothing: the VM is wanted on again, if it still runs.
+fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationError) -> HostAction {
+    let state = OperationState::Failed(error);
+    let ended = operation.value.with_state(state, "failed", placed.now_ms());
+    let mut change = placed.transaction().replace_operation(operation, ended);
+    let is_stop = operation.value.action() == Some(OperationKind::Stop { force: false });
+    if is_stop && placed.live_machine().is_some() {
+        change = placed.with_power(change, DesiredPower::On);
+    }
+    // A guest that was asked to power off may still do so, and must then be started again. The other conditions stay,
+    // to record that.
+    let change = remove_conditions(placed, change, |condition| {
+        condition.name.as_str() == conditions::RESTARTING
+    });
+    placed.write(WriteKind::FailCommand(operation.value.id), change)
+}
+
+/// Removes the conditions that end with the order.
+fn remove_conditions(
+    placed: &PlacedVm<'_>,
+    change: Transaction,
+    should_remove: impl Fn(&Condition) -> bool,
+) -> Transaction {
+    let Some(status) = placed.status() else { return change };
+    if !status.value.conditions.iter().any(&should_remove) {
+        return change;
+    }
+    match placed.edit_status(|fields| fields.conditions.retain(|condition| !should_remove(condition))) {
+        Some(next) => placed.put_status(change, next),
+        None => change,
+    }
+}
+
+/// Handles a VM that runs and is wanted off, but has no stop in progress: a stop was given up while no server ran here.
+/// A failed stop changes nothing, so the VM is wanted on again.
+fn restore_desired_power(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let runs = matches!(
+        placed.live_machine()?.observed,
+        MachinePhase::Running | MachinePhase::Paused(_)
+    );
+    let is_left = placed.record.value.power() == DesiredPower::Off && placed.context.local.activity.is_none();
+    if !runs || !is_left {
+        return None;
+    }
+    let change = placed.with_power(placed.transaction(), DesiredPower::On);
+    Some(placed.write(WriteKind::RestoreDesiredPower, change))
+}
+
+fn agent_policy(placed: &PlacedVm<'_>) -> AgentPolicy {
+    placed.record.value.spec().agent
+}
+
+fn timeout_error(placed: &PlacedVm<'_>, kind: OperationKind) -> OperationError {
+    let runs = placed.local_state() == VmState::Running;
+    let (reason, message) = match kind {
+        OperationKind::Stop { force: false } => (
+            "GUEST_DID_NOT_POWER_OFF",
+            "the guest did not power off in time and might still be shutting down. Check its \
+             console, or use force",
+        ),
+        OperationKind::Restart { .. } | OperationKind::Reboot if runs => (
+            "AGENT_SILENT",
+            "the VM is running, but its guest agent did not respond in time: check its console",
+        ),
+        OperationKind::Restart { .. } => (
+            "NOT_RESTARTED",
+            "timed out waiting for the VM to start again; the desired state remains running",
+        ),
+        _ => ("NOT_DONE", "the operation timed out; check the VM, then try again"),
+    };
+    Code::DeadlineExceeded.error(reason, message)
+}
+
+fn unknown_outcome_error(kind: OperationKind) -> OperationError {
+    let message = format!("the server was restarted during the {kind}; the outcome is unknown: check the VM");
+    Code::Aborted.error("SERVER_RESTARTED", message)
+}

@@ -1,0 +1,197 @@
+//! Records how an attempt ended, and what follows from it.
+
+use plasmavmc_types::{
+    AgentHealth, DesiredPower, ObservedState, Operation, OperationKind, OperationState, QemuExit, ReportedGuestInfo,
+    VmStatus, VmStatusFields,
+};
+
+use super::context::PlacedVm;
+use super::report::finish_start_operations;
+use super::{HostAction, WriteKind};
+use crate::code::Code;
+use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
+use crate::view::Stored;
+use crate::vms::conditions;
+use crate::vms::restart::{RestartDecision, decide};
+use crate::vms::visible::{failure_message, format_duration};
+
+/// A process is gone, or was never found.
+pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str) -> Option<HostAction> {
+    let status = &placed.status()?.value;
+    // Also if the order was given up since: what it began ends with a start.
+    let is_stopped_to_start = conditions::has(status, conditions::POWERING_OFF)
+        || conditions::has(status, conditions::REBOOTING)
+        || (conditions::has(status, conditions::RESTARTING) && placed.active_restart().is_some());
+    if !placed.should_run_here() || is_stopped_to_start {
+        return record_stop(placed, Some(exit));
+    }
+    if !matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped) {
+        return record_crash(placed, &format!("QEMU {}", exit), log_tail, Some(exit));
+    }
+    // The guest has powered off, so the VM is wanted off from now on, no matter who requested it.
+    let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, Some(exit)))?;
+    let change = placed.with_power(placed.transaction(), DesiredPower::Off);
+    let change = finish_start_operations(
+        placed,
+        change,
+        OperationState::Done,
+        "started, then the guest powered off",
+    );
+    let change = finish_stops(placed, placed.put_status(change, next));
+    Some(placed.write(WriteKind::Report, change))
+}
+
+/// Nothing of the VM is left, as expected.
+pub(super) fn record_stop(placed: &PlacedVm<'_>, exit: Option<QemuExit>) -> Option<HostAction> {
+    let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, exit))?;
+    let change = placed.put_status(placed.transaction(), next);
+    let change = if placed.should_run() {
+        record_restart_step(placed, change)
+    } else {
+        finish_stops(placed, change)
+    };
+    Some(placed.write(WriteKind::Report, change))
+}
+
+/// The VM crashed: it is started again after a pause, or given up.
+pub(super) fn record_crash(
+    placed: &PlacedVm<'_>,
+    what: &str,
+    log_tail: &str,
+    exit: Option<QemuExit>,
+) -> Option<HostAction> {
+    let status = &placed.status()?.value;
+    let now_ms = placed.now_ms();
+    let mut crashes = status.crashes_at_ms.clone();
+    crashes.push(now_ms);
+    let message = match log_tail.trim() {
+        "" => what.to_owned(),
+        words => format!("{what}; output: {words}"),
+    };
+    match decide(placed.record.value.spec().restart, &crashes, now_ms) {
+        RestartDecision::At { at_ms } => {
+            let pause = format_duration(at_ms.saturating_sub(now_ms));
+            let text = format!("restarting after {pause}: {message}");
+            let next = placed.edit_status(|fields| {
+                clear_process_fields(fields, ObservedState::Starting, exit);
+                fields.crashes_at_ms = crashes;
+                fields.since_ms = now_ms;
+                conditions::set(&mut fields.conditions, conditions::CRASHED, text);
+            })?;
+            let change = placed.put_status(placed.transaction(), next);
+            Some(placed.write(WriteKind::Report, change))
+        }
+        RestartDecision::GiveUp { reason } => record_failure(placed, &format!("{reason}; {message}"), exit, crashes),
+    }
+}
+
+/// This host cannot provide what the VM needs.
+pub(super) fn record_refusal(placed: &PlacedVm<'_>, text: &str) -> Option<HostAction> {
+    let crashes = placed.status()?.value.crashes_at_ms.clone();
+    record_failure(placed, text, None, crashes)
+}
+
+/// Something else holds a resource that the VM needs; the start is retried soon.
+pub(super) fn record_waiting(placed: &PlacedVm<'_>, why: &str, text: &str) -> Option<HostAction> {
+    let now_ms = placed.now_ms();
+    let next = placed.edit_status(|fields| {
+        clear_process_fields(fields, ObservedState::Starting, None);
+        fields.since_ms = now_ms;
+        conditions::set(&mut fields.conditions, why, text);
+    })?;
+    let change = placed.put_status(placed.transaction(), next);
+    Some(placed.write(WriteKind::Report, change))
+}
+
+fn record_failure(
+    placed: &PlacedVm<'_>,
+    reason: &str,
+    exit: Option<QemuExit>,
+    crashes: Vec<u64>,
+) -> Option<HostAction> {
+    let reason = match conditions::truncate_start(reason) {
+        empty if empty.is_empty() => "failed to start".to_owned(),
+        reason => reason,
+    };
+    let generation = placed.generation().get();
+    let next = placed.edit_status(|fields| {
+        let reason = reason.clone();
+        clear_process_fields(fields, ObservedState::Failed { reason }, exit);
+        fields.crashes_at_ms = crashes;
+        // This generation failed: only a new one is worth another attempt.
+        fields.generation = generation;
+    })?;
+    let message = failure_message(&reason, &placed.record.value.spec().name);
+    let error = Code::FailedPrecondition.error("VM_FAILED", message);
+    let state = OperationState::Failed(error);
+    let change = finish_start_operations(placed, placed.transaction(), state, "the VM failed to start");
+    let change = placed.put_status(change, next);
+    Some(placed.write(WriteKind::Report, change))
+}
+
+/// Ends the stop operations that wait for this.
+fn finish_stops(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
+    let is_stop = |operation: &&Stored<Operation>| matches!(operation.value.action(), Some(OperationKind::Stop { .. }));
+    let stops = placed.operations().filter(is_stop).take(MAX_OPERATIONS_PER_TXN);
+    stops.fold(change, |change, operation| {
+        let ended = operation
+            .value
+            .with_state(OperationState::Done, "stopped", placed.now_ms());
+        change.replace_operation(operation, ended)
+    })
+}
+
+/// Notes in the restart or reboot that caused this how far it is.
+fn record_restart_step(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
+    let Some(operation) = placed
+        .active_restart()
+        .filter(|operation| !operation.value.is_finished())
+    else {
+        return change;
+    };
+    let step = "QEMU exited; starting the VM again";
+    let updated = operation
+        .value
+        .with_state(OperationState::Running, step, placed.now_ms());
+    change.replace_operation(operation, updated)
+}
+
+/// Clears the fields that describe a process, because none is left.
+fn clear_process_fields(fields: &mut VmStatusFields, state: ObservedState, exit: Option<QemuExit>) {
+    fields.state = state;
+    fields.process = None;
+    fields.qemu = None;
+    fields.agent = AgentHealth::NotAsked;
+    fields.guest = ReportedGuestInfo::default();
+    fields.ready_since_ms = None;
+    fields.conditions.clear();
+    if exit.is_some() {
+        fields.last_exit = exit;
+    }
+}
+
+/// When the next attempt may follow one that ended; `None`: at once.
+pub(super) fn next_start_ms(placed: &PlacedVm<'_>, status: &VmStatus) -> Option<u64> {
+    const WAIT_MS: u64 = 500;
+    // A file system may be unavailable for days.
+    const WAIT_FOR_DISKS_MS: u64 = 5000;
+    if conditions::is_waiting(status) {
+        let wait_ms = match conditions::has(status, conditions::NO_DISKS) {
+            true => WAIT_FOR_DISKS_MS,
+            false => WAIT_MS,
+        };
+        return Some(status.since_ms.saturating_add(wait_ms).min(placed.now_ms() + wait_ms));
+    }
+    if !conditions::has(status, conditions::CRASHED) {
+        return None;
+    }
+    match decide(
+        placed.record.value.spec().restart,
+        &status.crashes_at_ms,
+        placed.now_ms(),
+    ) {
+        RestartDecision::At { at_ms } => Some(at_ms),
+        // The policy was made stricter meanwhile: the next crash is the last.
+        RestartDecision::GiveUp { .. } => None,
+    }
+}

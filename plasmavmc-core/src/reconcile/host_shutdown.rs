@@ -1,0 +1,36 @@
+//! Powers off the VMs of a host that is about to be switched off or rebooted.
+//!
+//! ```text
+//!   runs --its agent answers--> powers off --> gone --> stopped, and still wanted on
+//!     |  silent: asked again                     ^
+//!     +-- paused, or the time is over -- killed -+
+//! ```
+//! The controller decides where the VM starts next: elsewhere, or here when the host is back. A client's order that
+//! this host has taken is carried out first.
+//!
+//! Must never: store a VM as wanted off because its host leaves; leave anything running after the deadline.
+
+use super::context::PlacedVm;
+use super::input::{MachinePhase, ObservedMachine};
+use super::{HostAction, disk_space};
+
+/// Asks an executing guest to power off.
+pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let until_ms = placed.context.snapshot.shutdown_deadline_ms?;
+    let machine = placed.live_machine()?;
+    (machine.observed.is_executing() && !placed.has_running_command()).then_some(HostAction::StopForShutdown {
+        vm: placed.context.id,
+        attempt: machine.attempt,
+        until_ms,
+    })
+}
+
+/// Whether the VM can only be killed.
+pub(super) fn must_kill(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+    let Some(until_ms) = placed.context.snapshot.shutdown_deadline_ms else {
+        return false;
+    };
+    let cannot_power_off =
+        matches!(machine.observed, MachinePhase::Paused(_)) && !disk_space::may_resume(placed, machine);
+    (cannot_power_off && !placed.has_running_command()) || placed.now_ms() >= until_ms
+}

@@ -1,0 +1,216 @@
+//! What the owner does: it starts QEMU, keeps the set of copies equal to those that QEMU writes to, brings others back,
+//! and lets the guest go on.
+//!
+//! A copy that leaves the set leaves the record first, and QEMU second. A copy that enters is complete, written to by
+//! QEMU and flushed first, and in the record last. So the record never names a copy that lacks an acknowledged write.
+//!
+//! Must never: return [`PrimaryAction::Continue`] in more than one place, or while a copy in the set is not written to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{BootId, HostId, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState};
+
+use super::{ReplicaSet, mark_out_of_sync};
+use crate::transaction::Transaction;
+
+mod set;
+mod start;
+
+/// What the owner sees.
+#[derive(Debug, Clone, Copy)]
+pub struct PrimaryInput<'a> {
+    pub set: &'a ReplicaSet<'a>,
+    pub host: HostId,
+    pub boot: BootId,
+    /// Whether the files of its copy are in place and can be written.
+    pub has_disks: bool,
+    /// Whether this run of the server knows the outcome of the last commit about the VM. `false` after a restart.
+    pub is_commit_resolved: bool,
+    /// The epoch at which QEMU ended by [`PrimaryAction::Quit`], so that all copies in the set are equal.
+    pub flushed_at: Option<ReplicaEpoch>,
+    /// How long no copy has been there.
+    pub unavailable_ms: u64,
+    pub now_ms: u64,
+    /// The hosts to which copying has just failed. They are tried again later.
+    pub failed_hosts: &'a BTreeSet<HostId>,
+    pub qemu: Option<&'a PrimaryQemu>,
+}
+
+/// The QEMU of the VM on this host, and what this run of the server does with it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PrimaryQemu {
+    pub guest: GuestRunState,
+    /// The guard has frozen it. It thaws it once the host has a lease and has read that the VM was not moved.
+    pub is_frozen: bool,
+    /// QEMU has paused the guest because this host's own disk returned an error.
+    pub has_failed_disk: bool,
+    /// The replicas that are part of the disks in QEMU.
+    pub replicas: BTreeMap<HostId, AttachedReplica>,
+    pub resync: Option<Resync>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GuestRunState {
+    /// It runs, or it is not for the keeper to resume.
+    Running,
+    /// QEMU has paused it because of an error, or this server has.
+    Paused,
+    /// It has powered off, and QEMU still has the disks open.
+    Off,
+}
+
+/// A replica in QEMU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AttachedReplica {
+    /// Whether all disks are written to it.
+    pub has_all_disks: bool,
+    /// Whether it answers without errors.
+    pub is_healthy: bool,
+}
+
+/// A copy that this run of the server brings back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Resync {
+    pub to: HostId,
+    pub export: ReplicaEpoch,
+    pub step: ResyncPhase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResyncPhase {
+    Copying,
+    /// So little is left that the guest can be paused for it.
+    Converged,
+    /// QEMU writes to the replica.
+    Mirroring,
+    /// The replica was flushed since. The connection ends with the boot of its host, so this is still the same boot.
+    Flushed,
+}
+
+impl Resync {
+    /// Whether the record still asks for this sync.
+    pub fn is_current(&self, replica_set: &ReplicaSet<'_>) -> bool {
+        replica_set.has_open_session(self.to)
+            && replica_set.replica(self.to).is_some_and(|replica| {
+                replica.state == ReplicaState::Syncing
+                    && replica.export == self.export
+                    && !replica.is_surplus
+                    && replica.boot == replica_set.boot_id(self.to)
+            })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PrimaryAction {
+    Commit(Box<Transaction>),
+    /// Commit this, and if it succeeds, start QEMU with its guest paused.
+    Start(Box<Transaction>),
+    Kill,
+    /// Add a replica that is equal: nothing is copied. If it does not succeed in time, [`AttachedReplica::is_healthy`] is false.
+    Attach(HostId),
+    /// Pause the guest, and take a replica out of all disks.
+    Detach(HostId),
+    /// Commit this, and if it succeeds, copy to the export with this number. If `full`, all data is compared. Otherwise it
+    /// is enough to copy what QEMU has noted as written since it last copied to this replica, or attached it: also what
+    /// the replica has answered, because it may not have flushed it.
+    StartResync {
+        commit: Box<Transaction>,
+        to: HostId,
+        export: ReplicaEpoch,
+        full: bool,
+    },
+    /// Pause the guest, copy the rest, and add the replica to all disks.
+    FinishResync(HostId),
+    /// Let the host of a replica flush its files.
+    Flush(HostId),
+    /// Let the guest execute, and retry what has failed.
+    Continue,
+    /// Flush all copies, and end QEMU. If a flush fails, QEMU stays.
+    Quit,
+}
+
+/// The next action of the owner; `None`: it waits, or all is as it should be.
+pub fn step(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
+    let replica_set = input.set;
+    if replica_set.primary() != input.host || replica_set.is_deleted() {
+        return None;
+    }
+    let Some(qemu) = input.qemu else {
+        return start::step_without_qemu(input);
+    };
+    if qemu.is_frozen {
+        return None;
+    }
+    // A commit whose outcome is unknown may still arrive. After another one it cannot.
+    if !input.is_commit_resolved {
+        return input.commit(replica_set.next_record()?);
+    }
+    if qemu.has_failed_disk
+        && let Some(successor) = replica_set.in_sync_except(input.host).next()
+    {
+        return fail_over_to(input, successor);
+    }
+    if !replica_set.replicas.value.live {
+        return start::step_prelaunch(input, qemu);
+    }
+    step_running(input, qemu)
+}
+
+fn step_running(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+    if let Some(action) = set::evict_stale(input, qemu).or_else(|| set::admit_or_detach(input, qemu)) {
+        return Some(action);
+    }
+    let replica_set = input.set;
+    if let Some(moving) = replica_set.replicas.value.moving {
+        let is_in_sync = replica_set.in_set_except(input.host).any(|(host, _)| host == moving.to);
+        if is_in_sync && qemu.guest != GuestRunState::Off && replica_set.is_on() && replica_set.is_migrating(moving) {
+            return None;
+        }
+        // The guest may be resumed only after this commit has made that of the migration impossible.
+        return input.commit(ReplicaRecord {
+            moving: None,
+            ..replica_set.next_record()?
+        });
+    }
+    match qemu.guest {
+        GuestRunState::Paused => Some(PrimaryAction::Continue),
+        GuestRunState::Off => Some(PrimaryAction::Quit),
+        GuestRunState::Running => set::resync_next(input, qemu),
+    }
+}
+
+/// The own disk fails, and another host has everything: it takes over.
+fn fail_over_to(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAction> {
+    let replica_set = input.set;
+    let mut next = replica_set.next_record()?;
+    let local = next.replicas.get_mut(&input.host)?;
+    *local = mark_out_of_sync(local, true, input.now_ms);
+    next.live = false;
+    next.moving = None;
+    let write = replica_set.expect_sessions(replica_set.commit(next), [input.host, successor]);
+    Some(PrimaryAction::Commit(Box::new(
+        replica_set.set_primary(successor, write)?,
+    )))
+}
+
+impl PrimaryInput<'_> {
+    /// Writes the record while this host's session is open.
+    fn write(&self, next: ReplicaRecord) -> Box<Transaction> {
+        Box::new(self.set.expect_sessions(self.set.commit(next), [self.host]))
+    }
+
+    fn commit(&self, next: ReplicaRecord) -> Option<PrimaryAction> {
+        Some(PrimaryAction::Commit(self.write(next)))
+    }
+
+    /// The copies that have to be brought back, and can be.
+    fn resync_candidates(&self) -> impl Iterator<Item = (HostId, &Replica)> {
+        let replicas = self.set.replicas.value.replicas.iter();
+        let missing = replicas.filter(|(host, replica)| {
+            let is_behind =
+                matches!(replica.state, ReplicaState::OutOfSync | ReplicaState::Syncing) && !replica.is_surplus;
+            is_behind && **host != self.host && self.set.has_open_session(**host) && !self.failed_hosts.contains(*host)
+        });
+        missing.map(|(host, replica)| (*host, replica))
+    }
+}

@@ -1,0 +1,119 @@
+//! Which copies leave the set and which enter it, while QEMU is there.
+//!
+//! Must never: keep a copy in the set that QEMU does not write to, or whose host has rebooted; let one enter before it
+//! was flushed.
+
+use plasmavmc_types::{HostId, Replica, ReplicaEpoch, ReplicaState};
+
+use super::super::mark_out_of_sync;
+use super::{GuestRunState, PrimaryAction, PrimaryInput, PrimaryQemu, Resync, ResyncPhase};
+
+/// Takes a copy out of the record that may lack a write from now on.
+pub(super) fn evict_stale(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+    let set = input.set;
+    let is_kept = |host: &HostId, entry: &Replica| {
+        let is_written = qemu
+            .replicas
+            .get(host)
+            .is_some_and(|it| it.has_all_disks && it.is_healthy);
+        is_written && set.boot_id(*host) == entry.boot
+    };
+    let (host, entry) = set
+        .in_set_except(input.host)
+        .find(|(host, entry)| !is_kept(host, entry))?;
+    let mut next = set.next_record()?;
+    next.replicas.insert(host, mark_out_of_sync(entry, false, input.now_ms));
+    // The guest is paused and resumed for this, which must not meet the commit of a migration.
+    next.moving = None;
+    input.commit(next)
+}
+
+/// The attempt to bring back this copy, if it is the current one.
+fn current_resync(qemu: &PrimaryQemu, host: HostId, entry: &Replica) -> Option<Resync> {
+    let is_current =
+        |resync: &Resync| resync.to == host && resync.export == entry.export && entry.state == ReplicaState::Syncing;
+    qemu.resync.filter(is_current)
+}
+
+/// Decides about replicas that QEMU writes to although they are not in the set: they enter it, or QEMU drops them.
+pub(super) fn admit_or_detach(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+    for (host, replica) in &qemu.replicas {
+        let entry = input.set.replica(*host);
+        if entry.is_some_and(|entry| entry.state == ReplicaState::InSync) {
+            continue;
+        }
+        let is_same =
+            |entry: &&Replica| !entry.is_surplus && replica.is_healthy && input.set.boot_id(*host) == entry.boot;
+        let current = entry
+            .filter(is_same)
+            .and_then(|entry| Some((entry, current_resync(qemu, *host, entry)?.step)));
+        match current {
+            _ if !replica.has_all_disks => return Some(PrimaryAction::Detach(*host)),
+            // The guest goes on first: it has waited long enough.
+            Some((_, ResyncPhase::Mirroring | ResyncPhase::Flushed)) if qemu.guest == GuestRunState::Paused => {}
+            Some((_, ResyncPhase::Mirroring)) => return Some(PrimaryAction::Flush(*host)),
+            Some((entry, ResyncPhase::Flushed)) => return admit(input, *host, entry),
+            _ => return Some(PrimaryAction::Detach(*host)),
+        }
+    }
+    None
+}
+
+/// Records a replica as in sync.
+fn admit(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Option<PrimaryAction> {
+    let mut next = input.set.next_record()?;
+    let entered = Replica {
+        state: ReplicaState::InSync,
+        needs_full_sync: false,
+        left_at_ms: 0,
+        ..*entry
+    };
+    next.replicas.insert(host, entered);
+    input.commit(next)
+}
+
+/// Brings back one copy at a time, and the one that was begun first.
+pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+    let mut missing = input.resync_candidates();
+    let begun = missing.find(|(host, entry)| current_resync(qemu, *host, entry).is_some());
+    let (host, entry) = begun.or_else(|| input.resync_candidates().next())?;
+    let same_boot = entry.boot == input.set.boot_id(host);
+    match current_resync(qemu, host, entry)
+        .filter(|_| same_boot)
+        .map(|resync| resync.step)
+    {
+        Some(ResyncPhase::Converged) => Some(PrimaryAction::FinishResync(host)),
+        Some(_) => None,
+        None => start_resync(input, host, entry),
+    }
+}
+
+/// Begins to copy, again if it was interrupted: with a new export, so that nothing of the last attempt arrives late.
+fn start_resync(input: &PrimaryInput<'_>, to: HostId, entry: &Replica) -> Option<PrimaryAction> {
+    let set = input.set;
+    let mut next = set.next_record()?;
+    // The cluster was recovered since, perhaps from a backup: this copy may have more than the record knows.
+    if entry.export < ReplicaEpoch::floor(set.recovery_generation()) {
+        next.replicas.get_mut(&to)?.state = ReplicaState::Diverged;
+        return input.commit(next);
+    }
+    let boot = set.boot_id(to);
+    // What was copied but not flushed is gone, and nobody knows what it was.
+    let has_rebooted = entry.state == ReplicaState::Syncing && entry.boot != boot;
+    let (export, needs_full_sync) = (next.epoch, entry.needs_full_sync || has_rebooted);
+    let copying = Replica {
+        state: ReplicaState::Syncing,
+        boot,
+        export,
+        needs_full_sync,
+        ..*entry
+    };
+    next.replicas.insert(to, copying);
+    let commit = input.write(next);
+    Some(PrimaryAction::StartResync {
+        commit,
+        to,
+        export,
+        full: needs_full_sync,
+    })
+}

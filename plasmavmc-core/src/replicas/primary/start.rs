@@ -1,0 +1,83 @@
+//! From no QEMU to the moment before the guest's first instruction.
+//!
+//! Must never: start from a copy whose host has rebooted while one that has everything is there.
+
+use plasmavmc_types::{HostId, ReplicaState};
+
+use super::super::mark_out_of_sync;
+use super::{PrimaryAction, PrimaryInput, PrimaryQemu};
+
+/// Whether the guest may read the own copy; `None`: it may not. `Some(true)`: only because nobody has anything better.
+fn may_read(input: &PrimaryInput<'_>) -> Option<bool> {
+    let set = input.set;
+    let local = set
+        .replica(input.host)
+        .filter(|replica| replica.state == ReplicaState::InSync)?;
+    if local.boot == Some(input.boot) {
+        return Some(false);
+    }
+    set.may_cold_start(input.unavailable_ms).then_some(true)
+}
+
+pub(super) fn step_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
+    let set = input.set;
+    let replicas = &set.replicas.value;
+    let was_flushed = input.flushed_at == Some(replicas.epoch);
+    if replicas.live && (was_flushed || !set.is_on()) {
+        let mut next = set.next_record()?;
+        (next.live, next.clean, next.moving) = (false, was_flushed, None);
+        return input.commit(next);
+    }
+    // A VM that is off still needs QEMU to bring its copies back.
+    let is_at_rest = !set.is_on() && replicas.clean && input.resync_candidates().next().is_none();
+    if is_at_rest || !input.has_disks {
+        return None;
+    }
+    may_read(input)?;
+    let mut next = set.next_record()?;
+    (next.live, next.moving) = (false, None);
+    Some(PrimaryAction::Start(input.write(next)))
+}
+
+/// After a clean end all copies in the set are equal and are added as they are. Then one commit says who has everything
+/// from now on.
+pub(super) fn step_prelaunch(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+    let set = input.set;
+    let Some(is_cold) = may_read(input) else {
+        return Some(PrimaryAction::Kill);
+    };
+    let was_clean = set.replicas.value.clean;
+    let is_open = |host: &HostId| was_clean && set.has_open_session(*host);
+    let mut others = set.in_set_except(input.host).map(|(host, _)| host).filter(is_open);
+    let is_undecided = |host: &HostId| {
+        qemu.replicas
+            .get(host)
+            .is_none_or(|it| it.is_healthy && !it.has_all_disks)
+    };
+    if let Some(host) = others.find(is_undecided) {
+        return Some(PrimaryAction::Attach(host));
+    }
+    let mut next = set.next_record()?;
+    (next.live, next.clean, next.moving) = (true, false, None);
+    for (host, replica) in &mut next.replicas {
+        if *host == input.host {
+            (replica.boot, replica.export) = (Some(input.boot), next.epoch);
+        } else if replica.state != ReplicaState::InSync {
+            // This QEMU has not noted what was written before it.
+            replica.needs_full_sync = true;
+        } else if !qemu
+            .replicas
+            .get(host)
+            .is_some_and(|it| it.is_healthy && it.has_all_disks)
+        {
+            *replica = mark_out_of_sync(replica, !was_clean, input.now_ms);
+        }
+    }
+    let mut write = input.write(next);
+    if is_cold {
+        // Somebody who comes back at this moment may have more.
+        let others = set.in_set_except(input.host).map(|(host, _)| host);
+        *write = set.expect_sessions(*write, others);
+    }
+    Some(PrimaryAction::Commit(write))
+}

@@ -1,0 +1,73 @@
+//! What people are told about the disks of a VM.
+
+use plasmavmc_types::{HostId, Replica, ReplicaState};
+
+use super::{MIN_REPLICAS, ReplicaSet};
+
+fn join(names: &[String]) -> String {
+    names.join(" and ")
+}
+
+/// Whether the disks would survive the loss of a host, and what the VM waits for if it cannot run. `clock` formats the
+/// time since when an older copy lacks data.
+pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
+    let name = |host: HostId| set.view.host_name(host);
+    let replicas = &set.replicas.value.replicas;
+    let in_sync: Vec<String> = replicas
+        .keys()
+        .copied()
+        .filter(|host| set.is_in_sync(*host))
+        .map(name)
+        .collect();
+    if in_sync.len() >= MIN_REPLICAS {
+        return format!("protected: in sync on {}", join(&in_sync));
+    }
+    let first = if let [only] = in_sync.as_slice() {
+        format!("not protected: only {only} is in sync")
+    } else {
+        let in_set = replicas
+            .iter()
+            .filter(|(_, replica)| replica.state == ReplicaState::InSync);
+        let (online, offline): (Vec<HostId>, Vec<HostId>) = in_set
+            .map(|(host, _)| *host)
+            .partition(|host| set.has_open_session(*host));
+        let [online, offline] = [online, offline].map(|hosts| join(&hosts.into_iter().map(name).collect::<Vec<_>>()));
+        match (online.is_empty(), offline.is_empty()) {
+            (true, true) => "no replica is in sync".to_owned(),
+            (true, false) => format!("waiting for {offline}"),
+            (false, true) => format!("will start on {online} from a crash-consistent replica"),
+            (false, false) => format!(
+                "waiting for {offline}; otherwise starts on {online} from a crash-consistent replica \
+                 in a few minutes"
+            ),
+        }
+    };
+    let others = replicas
+        .iter()
+        .filter_map(|(host, replica)| describe_replica(&name(*host), replica, &clock));
+    let is_alone = replicas.len() < set.desired_count();
+    let alone = is_alone.then(|| {
+        "no other host has a replica: this requires an online host with the VM's pools and \
+             networks"
+            .to_owned()
+    });
+    let all: Vec<String> = [first].into_iter().chain(others).chain(alone).collect();
+    all.join("; ")
+}
+
+/// `None`: it was named as one that has all data.
+fn describe_replica(host: &str, replica: &Replica, clock: &impl Fn(u64) -> String) -> Option<String> {
+    match replica.state {
+        ReplicaState::InSync => None,
+        ReplicaState::OutOfSync if replica.left_at_ms == 0 => Some(format!("replica on {host} is out of sync")),
+        ReplicaState::OutOfSync => Some(format!(
+            "replica on {host} is out of sync since {}",
+            clock(replica.left_at_ms)
+        )),
+        ReplicaState::Syncing if replica.boot.is_none() => {
+            Some(format!("replica on {host} will sync while the VM is running"))
+        }
+        ReplicaState::Syncing => Some(format!("replica on {host} is incomplete and cannot be used")),
+        ReplicaState::Diverged => Some(format!("replica on {host} might have newer data and is preserved")),
+    }
+}

@@ -1,0 +1,364 @@
+//! Keeps the chains of layers short, and finishes what an earlier server has left: a frozen guest, half of a seal, a
+//! replacement.
+//!
+//! Must never: make anybody wait. A merge ends as soon as something else wants the VM.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots;
+use plasmavmc_core::snapshots::CompactionStep;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::argv::VolumeLayer;
+use plasmavmc_kvm::images::layers;
+use plasmavmc_kvm::layers::{LayerChain, blocking_io};
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::task;
+use plasmavmc_types::{Disk, DiskFormat, DiskTask, OperationId, Snapshot, VmId};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use uuid::Uuid;
+
+use super::seal::seal_one;
+use super::stage::needed_tags;
+use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, vm_spec};
+use crate::locks::VmDiskLock;
+
+const TICK: Duration = Duration::from_millis(500);
+/// How often the layers of a VM are looked at if nothing has changed in the store.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// What this host is to the disks of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DiskRole {
+    Running,
+    Stopped,
+    Replica,
+}
+
+/// What a look at the layers of a VM was based on.
+type CompactionInputs = (DiskRole, BTreeSet<String>);
+
+impl DiskManager {
+    /// Runs until it is dropped.
+    pub async fn run_maintenance(self) {
+        tokio::join!(self.recovery_loop(), self.compaction_loop());
+    }
+
+    async fn recovery_loop(&self) {
+        let (mut ticks, mut swept) = (interval(TICK), None::<Instant>);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // One VM whose agent or pool hangs must not hold up the others.
+        let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
+        let mut kept_at_sweep = BTreeSet::new();
+        loop {
+            ticks.tick().await;
+            while let Some(ended) = tasks.try_join_next() {
+                busy.retain(|vm| ended.as_ref().is_ok_and(|ended| ended != vm));
+            }
+            let is_frozen = |vm: &VmId| self.machine(*vm).is_some_and(|machine| machine.is_quiesced());
+            let mut left: Vec<VmId> = self.running_vms().into_iter().filter(is_frozen).collect();
+            self.cache().read(|view| {
+                left.extend(
+                    view.vms
+                        .keys()
+                        .filter(|vm| self.pending_replacement(view, **vm).is_some()),
+                )
+            });
+            for vm in left
+                .into_iter()
+                .filter(|vm| !self.context.vm_locks.is_locked(*vm) && busy.insert(Some(*vm)))
+            {
+                tasks.spawn(task::boxed(self.clone().finish_interrupted(vm)));
+            }
+            let kept = self.cache().read(needed_tags);
+            kept_at_sweep.extend(kept.iter().cloned());
+            if (swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) || !kept.is_superset(&kept_at_sweep))
+                && busy.insert(None)
+            {
+                kept_at_sweep = kept;
+                let disks = self.clone();
+                swept = Some(Instant::now());
+                tasks.spawn(task::boxed(async move {
+                    disks.sweep().await;
+                    None
+                }));
+            }
+        }
+    }
+
+    async fn finish_interrupted(self, vm: VmId) -> Option<VmId> {
+        if let (Some(machine), Some(_lock)) = (self.machine(vm), self.context.vm_locks.try_lock(vm)) {
+            machine.unquiesce().await;
+        }
+        let is_due = self.cache().read(|view| self.pending_replacement(view, vm).is_some());
+        if is_due && let Err(error) = self.finish_replacement(vm).await {
+            tracing::warn!(%vm, error = %error_chain(&error), "disk replacement is still pending");
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+        Some(vm)
+    }
+
+    /// One VM after the other, because a merge takes what the storage can give.
+    async fn compaction_loop(&self) {
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut checked = BTreeMap::<VmId, (CompactionInputs, Instant)>::new();
+        loop {
+            ticks.tick().await;
+            let vms: BTreeMap<VmId, CompactionInputs> = self.cache().read(|view| {
+                let layered = view.vms.iter().filter(|(_, vm)| vm.restore_points.is_some());
+                layered
+                    .filter_map(|(vm, _)| Some((*vm, (self.role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
+                    .collect()
+            });
+            checked.retain(|vm, (inputs, next)| vms.get(vm) == Some(inputs) && *next > Instant::now());
+            for (vm, inputs) in vms {
+                if checked.contains_key(&vm) {
+                    continue;
+                }
+                let (mut pause, problem) = match &self.compact(vm, inputs.0).await {
+                    Ok(true) => (CHECK_INTERVAL, None),
+                    Ok(false) | Err(DisksError::VmInTransition) => (RETRY_AFTER, None),
+                    Err(error) => (CHECK_INTERVAL, Some(error_chain(error))),
+                };
+                if let Err(error) = self.report(vm, problem).await {
+                    tracing::debug!(%vm, error = %error_chain(&error), "layer status report postponed");
+                    pause = RETRY_AFTER;
+                }
+                checked.insert(vm, (inputs, Instant::now() + pause));
+            }
+        }
+    }
+
+    /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.
+    async fn report(&self, vm: VmId, merge_problem: Option<String>) -> Result<(), DisksError> {
+        let looked_for = self.cache().read(|view| snapshots::restore_points(view, vm).snapshots);
+        let found = if looked_for.is_empty() {
+            Vec::new()
+        } else {
+            self.snapshots(vm).await?
+        };
+        let has = |snapshot: &Snapshot| (snapshot.job, found.iter().any(|name| name == snapshot.name.as_str()));
+        let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
+        let report = |view: &ClusterView| snapshots::report(view, vm, self.host, &has, merge_problem.as_deref());
+        match self.cache().read(report) {
+            Some(_) => self.change(|view| Ok(report(view))).await,
+            None => Ok(()),
+        }
+    }
+
+    /// `None`: the layers are not this host's to change now.
+    fn role(&self, view: &ClusterView, vm: VmId) -> Option<DiskRole> {
+        let is_replica =
+            |replica_set: ReplicaSet<'_>| replica_set.primary() != self.host && replica_set.is_in_sync(self.host);
+        let role = match self.local_disks(view, vm) {
+            Ok(vm_disks) if vm_disks.is_off() => DiskRole::Stopped,
+            Ok(_) => DiskRole::Running,
+            Err(_) if view.vms.get(&vm)?.migration.is_none() && ReplicaSet::of(view, vm).is_some_and(is_replica) => {
+                DiskRole::Replica
+            }
+            Err(_) => return None,
+        };
+        // Jobs read layers by their names.
+        snapshots::disk_jobs(view, vm)
+            .all(|(_, work)| matches!(work, DiskTask::Test { .. }))
+            .then_some(role)
+    }
+
+    /// Returns whether nothing is left to do.
+    async fn compact(&self, vm: VmId, role: DiskRole) -> Result<bool, DisksError> {
+        let Some(lock) = self.context.vm_locks.try_lock(vm) else {
+            return Ok(false);
+        };
+        self.catch_up().await?;
+        let spec = self.cache().read(|view| vm_spec(view, vm))?;
+        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
+        let machine = match role {
+            DiskRole::Running => Some(self.steady_machine(vm).ok_or(DisksError::VmInTransition)?),
+            DiskRole::Stopped | DiskRole::Replica => None,
+        };
+        let spec = machine
+            .as_ref()
+            .map_or(spec, |machine| machine.state().borrow().spec.as_ref().clone());
+        let work = ChainCompactor {
+            disks: self,
+            paths: &paths,
+            vm,
+            role,
+            lock,
+            machine,
+        };
+        let disks: Vec<&Disk> = own_disks(&spec)
+            .filter(|disk| disk.format == DiskFormat::Qcow2)
+            .collect();
+        for disk in disks {
+            let volume = paths.volume(disk)?;
+            if work.should_yield() {
+                return Ok(false);
+            }
+            let is_done = if let Some(machine) = &work.machine {
+                let ((qmp, _devices), disk) = (machine.monitor().await?, disk.clone());
+                work.compact_chain(&LayerChain { qmp, disk, volume }).await?
+            } else if let Some(chain) = self.replica_chain(vm, &spec, &paths, disk).await? {
+                work.compact_chain(&chain).await?
+            } else {
+                !tokio::fs::try_exists(&volume).await? || work.compact_offline(&paths, disk).await?
+            };
+            if !is_done {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Makes the files and QEMU agree before a VM migrates. With a shared pool, its destination opens them by name. No
+    /// seal or merge begins afterwards, because the migration is stored.
+    pub async fn before_migration(&self, vm: VmId) -> Result<(), DisksError> {
+        let _lock = self.context.vm_locks.lock(vm).await;
+        self.catch_up().await?;
+        let Some(machine) = self.machine(vm) else {
+            return Ok(());
+        };
+        machine.unquiesce().await;
+        // Only this host knows that the guest's file systems have to be thawed.
+        if machine.is_quiesced() {
+            return Err(DisksError::VmInTransition);
+        }
+        self.recover_chains(&machine).await
+    }
+
+    /// Ends what an earlier server has begun with the layers of a VM. The caller has the turn.
+    pub(super) async fn recover_chains(&self, machine: &Machine) -> Result<(), DisksError> {
+        let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
+        let paths = VmPaths::resolve(&self.context, machine.key().vm, &spec).await?;
+        let disks: Vec<&Disk> = own_disks(&spec)
+            .filter(|disk| disk.format == DiskFormat::Qcow2)
+            .collect();
+        for disk in disks {
+            if paths.layers(disk).await?.len() > 1 {
+                let ((qmp, _devices), volume, disk) = (machine.monitor().await?, paths.volume(disk)?, disk.clone());
+                LayerChain { qmp, disk, volume }.recover().await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+struct ChainCompactor<'a> {
+    disks: &'a DiskManager,
+    paths: &'a VmPaths,
+    vm: VmId,
+    role: DiskRole,
+    lock: VmDiskLock,
+    machine: Option<Machine>,
+}
+
+impl ChainCompactor<'_> {
+    fn should_yield(&self) -> bool {
+        let is_busy = |machine: &Machine| {
+            let state = machine.state().borrow().clone();
+            state.action.is_some() || state.frozen
+        };
+        let has_role = self
+            .disks
+            .cache()
+            .read(|view| self.disks.role(view, self.vm) == Some(self.role));
+        self.lock.has_waiters() || !has_role || self.machine.as_ref().is_some_and(is_busy)
+    }
+
+    /// The next step, if the pool has room for it.
+    async fn next_step(&self, disk: &Disk, files: &[VolumeLayer]) -> Result<Option<CompactionStep>, DisksError> {
+        let (all, mut kept) = (
+            files.to_vec(),
+            self.disks.cache().read(|view| snapshots::kept_tags(view, self.vm)),
+        );
+        let (layers, step, free_bytes) = blocking_io(move || {
+            let mut layers = Vec::new();
+            for file in &all {
+                let (tag, metadata) = (layer_tag(file).to_owned(), file.path.metadata()?);
+                // Replaced disks have it, too.
+                kept.extend((metadata.nlink() > 1).then(|| tag.clone()));
+                let used_bytes = metadata.blocks() * 512;
+                layers.push(snapshots::Layer { tag, used_bytes });
+            }
+            let free = all.first().map(|file| rustix::fs::statvfs(&file.path)).transpose()?;
+            let step = snapshots::next_compaction(&layers, &kept);
+            Ok((layers, step, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
+        })
+        .await?;
+        let (Some(step), Some(volume)) = (step, disk.own_volume()) else {
+            return Ok(None);
+        };
+        // Until a merge has ended, what the lower layer lacks is in the pool twice.
+        let upper = if let CompactionStep::Merge(index) = step {
+            index - 1
+        } else {
+            0
+        };
+        let fits = |bytes: u64| bytes + bytes / 4 <= free_bytes;
+        let mut needed_bytes = layers.get(upper).map_or(0, |upper| upper.used_bytes);
+        if let Some([upper, lower]) = files.get(upper..upper + 2).filter(|_| !fits(needed_bytes)) {
+            let programs = self.disks.programs();
+            needed_bytes = programs.merge_growth_bytes(disk, &self.paths.0, [upper, lower]).await?;
+        }
+        if fits(needed_bytes) {
+            return Ok(Some(step));
+        }
+        let needed_mb = (needed_bytes + needed_bytes / 4) >> 20;
+        Err(DisksError::NoSpace(
+            volume.pool,
+            format!("needs {needed_mb} MiB of free space to merge layers"),
+        ))
+    }
+
+    async fn compact_chain(&self, chain: &LayerChain) -> Result<bool, DisksError> {
+        let volume = chain.volume.clone();
+        // Also true of a QEMU of an older version, which could not settle.
+        if blocking_io(move || layers::list(&volume, layers::LAYER))
+            .await?
+            .is_empty()
+        {
+            return Ok(true);
+        }
+        while !self.should_yield() {
+            let layers = chain.recover().await?;
+            match self.next_step(&chain.disk, &layers).await? {
+                Some(CompactionStep::Merge(index)) => drop(chain.merge(&layers, index, || self.should_yield()).await?),
+                // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
+                Some(CompactionStep::Seal) if self.role != DiskRole::Stopped => {
+                    let tag = snapshots::tag(OperationId::from_uuid(Uuid::new_v4()));
+                    seal_one(chain, &self.disks.context.qemu_img, &tag).await?;
+                }
+                Some(CompactionStep::Seal) | None => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+
+    /// The same for a disk that no program has open.
+    async fn compact_offline(&self, paths: &VmPaths, disk: &Disk) -> Result<bool, DisksError> {
+        let volume = paths.volume(disk)?;
+        if !matches!(
+            self.next_step(disk, &paths.layers(disk).await?).await?,
+            Some(CompactionStep::Merge(_))
+        ) {
+            return Ok(blocking_io(move || layers::remove_unused(&volume))
+                .await
+                .map(|()| true)?);
+        }
+        let served = self.disks.programs().daemon.serve(disk, &paths.0, false).await?;
+        let shortened = async {
+            let (qmp, disk) = (served.monitor(disk).await?, disk.clone());
+            self.compact_chain(&LayerChain { qmp, disk, volume }).await
+        };
+        let shortened = shortened.await;
+        served.stop().await;
+        shortened
+    }
+}

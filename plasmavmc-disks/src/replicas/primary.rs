@@ -1,0 +1,550 @@
+//! The QEMU of a VM with replicated disks: which replicas it writes to, in the terms of [`primary`], and the actions that
+//! change them.
+//!
+//! After any failure of a change, no replica counts as whole. So all of them leave the set and join again, and nobody has
+//! to know how far the change has come.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use plasmavmc_core::replicas::primary::{GuestRunState, PrimaryAction, ResyncPhase};
+use plasmavmc_core::replicas::{ReplicaSet, primary, record};
+use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError, MachineState, QemuPhase};
+use plasmavmc_kvm::qmp::QmpError;
+use plasmavmc_kvm::replicas::{ReplicaName, Replication, ReplicationError};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::boottime_ms;
+use plasmavmc_store::task;
+use plasmavmc_types::{Disk, HaPolicy, HostId, PauseCause, QemuRunState, ReplicaEpoch, ReplicaState, VmSpec};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::resync::{ReplicaResync, ResyncMode, replica_name};
+use super::{KeeperDeps, KeeperError, KeeperShared};
+
+/// A replica is lost when it has been silent for so many heartbeats.
+const MAX_MISSED_HEARTBEATS: u64 = 2;
+/// A start waits this long for a replica, and goes on without it.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// What is flushed need not be copied again. A flush also shows that the replica of an idle guest is lost.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
+/// QEMU names the member that has failed at most once a second. Until then, the cause of a pause is unknown.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1200);
+/// The pause after a join has failed doubles from the first to the last.
+const JOIN_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
+
+/// The outcome of a task, which wakes the keeper. The task ends when this is dropped.
+#[derive(Debug)]
+struct BackgroundResult<T> {
+    outcome: Arc<OnceLock<T>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl<T: Send + Sync + 'static> BackgroundResult<T> {
+    fn spawn(shared: &Arc<KeeperShared>, work: impl Future<Output = T> + Send + 'static) -> Self {
+        let outcome = Arc::new(OnceLock::new());
+        let (theirs, shared) = (Arc::clone(&outcome), Arc::clone(shared));
+        let task = task::spawn(async move {
+            // Nobody else sets it.
+            let _ = theirs.set(work.await);
+            shared.wake.notify_one();
+        });
+        Self {
+            outcome,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    fn get(&self) -> Option<&T> {
+        self.outcome.get()
+    }
+}
+
+/// A replica that is part of the disks in QEMU, or was meant to be.
+#[derive(Debug)]
+struct AttachedReplica {
+    name: ReplicaName,
+    /// Ends with the reason when it is lost. `None`: it is not whole.
+    watch: Option<BackgroundResult<String>>,
+}
+
+#[derive(Debug)]
+struct JoiningReplica {
+    join: primary::Resync,
+    name: ReplicaName,
+    host_name: String,
+    resync_result: BackgroundResult<Result<(), String>>,
+}
+
+/// Why a copy could not join, and when it is tried again.
+#[derive(Debug)]
+struct JoinFailure {
+    text: String,
+    backoff: Duration,
+    until: Instant,
+}
+
+#[derive(Debug)]
+pub(super) struct PrimaryReplicator {
+    deps: Arc<KeeperDeps>,
+    shared: Arc<KeeperShared>,
+    machine: Machine,
+    replication: Replication,
+    /// As QEMU has it.
+    spec: Arc<VmSpec>,
+    /// A disk that could not grow to this size, and why. The replica must not stay away because of it.
+    failed_resize: Option<(Disk, String)>,
+    stall_timeout: Duration,
+    members: BTreeMap<HostId, AttachedReplica>,
+    joining: Option<JoiningReplica>,
+    failures: BTreeMap<HostId, JoinFailure>,
+    /// Replicas that are no members, and of which something may be left in QEMU.
+    detached: Vec<ReplicaName>,
+    /// A change was not finished.
+    is_change_incomplete: bool,
+    has_failed_disk: Arc<AtomicBool>,
+    _disk_watcher: BackgroundResult<()>,
+    /// A guest that a failed write has paused is resumed from this time on. Without replicas, only once after a change:
+    /// the error is that of the own disk then.
+    retry_at: Option<Instant>,
+    flush_at: Instant,
+    exit_blocker: Option<OwnedMutexGuard<()>>,
+}
+
+/// Whether the guest can be paused for a change: one that starts or stops must not be.
+pub(super) fn is_steady(state: &MachineState) -> bool {
+    matches!(
+        state.phase,
+        QemuPhase::Running | QemuPhase::Paused(PauseCause::Requested)
+    ) && state.action.is_none()
+}
+
+impl PrimaryReplicator {
+    /// Connects to a QEMU that was just started, or that an earlier server has left.
+    pub async fn connect(
+        deps: &Arc<KeeperDeps>,
+        shared: &Arc<KeeperShared>,
+        replica_set: &ReplicaSet<'_>,
+        machine: &Machine,
+    ) -> Result<Self, KeeperError> {
+        let directory = deps.runtime_dir(replica_set.vm);
+        let spec = Arc::clone(&machine.state().borrow().spec);
+        let replication = Replication::connect(&directory, &spec, deps.user()).await?;
+        let has_failed_disk = Arc::<AtomicBool>::default();
+        let (theirs, wakes) = (Arc::clone(&has_failed_disk), Arc::clone(shared));
+        let follows_disk = replication.watch_local_disk(move |has_failed| {
+            theirs.store(has_failed, Ordering::Relaxed);
+            wakes.wake.notify_one();
+        });
+        let mut running = Self {
+            deps: Arc::clone(deps),
+            shared: Arc::clone(shared),
+            machine: machine.clone(),
+            replication,
+            spec,
+            failed_resize: None,
+            stall_timeout: Duration::from_millis(MAX_MISSED_HEARTBEATS * replica_set.view.timings().heartbeat_ms),
+            members: BTreeMap::new(),
+            joining: None,
+            failures: BTreeMap::new(),
+            detached: Vec::new(),
+            is_change_incomplete: false,
+            has_failed_disk,
+            _disk_watcher: BackgroundResult::spawn(shared, follows_disk),
+            retry_at: Some(Instant::now()),
+            flush_at: Instant::now() + FLUSH_INTERVAL,
+            exit_blocker: machine.delay_exit(),
+        };
+        running.discover_replicas(replica_set).await?;
+        Ok(running)
+    }
+
+    /// Finds out which replicas QEMU writes to.
+    async fn discover_replicas(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
+        let others = replica_set
+            .replicas
+            .value
+            .replicas
+            .iter()
+            .filter(|(host, _)| **host != self.deps.host);
+        let others: Vec<(HostId, ReplicaName)> = others
+            .filter_map(|(host, replica)| Some((*host, replica_name(replica)?)))
+            .collect();
+        let names: Vec<ReplicaName> = others.iter().map(|(_, name)| name.clone()).collect();
+        let attached = self.replication.attached(&names).await?;
+        self.is_change_incomplete = !attached.is_complete;
+        for (host, name) in others {
+            match attached.is_complete && attached.replicas.contains(&name) {
+                true => self.add_member(host, name),
+                false => self.detached.push(name),
+            }
+        }
+        // The jobs of an earlier server would block every change.
+        self.replication.detach(&self.detached).await?;
+        if !replica_set.replicas.value.live {
+            // The guest has not executed, so these copies lack nothing yet.
+            for (_, replica) in replica_set.in_set_except(self.deps.host) {
+                self.replication.track(&replica.id.to_string()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this is still about that machine and its disks. Otherwise the keeper connects anew.
+    pub fn belongs_to(&self, machine: Option<&Machine>) -> bool {
+        let has_grown = record::disk_to_grow(&self.spec, &self.machine.state().borrow().spec).is_some();
+        machine.is_some_and(|machine| machine.key() == self.machine.key())
+            && !self.replication.is_closed()
+            && !has_grown
+    }
+
+    pub async fn close(self) {
+        self.replication.close().await;
+    }
+
+    /// When there may be something to do, if nothing happens before.
+    pub fn next_wakeup(&self) -> Option<Instant> {
+        let flush_at = (!self.members.is_empty()).then_some(self.flush_at);
+        let joins = self.failures.values().map(|failure| failure.until);
+        let now = Instant::now();
+        joins.chain(flush_at).chain(self.retry_at).filter(|at| *at > now).min()
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        let failure = self.failures.values().next().map(|failure| &failure.text);
+        failure.or(self.failed_resize.as_ref().map(|(_, why)| why)).cloned()
+    }
+
+    /// Why the copy on this host cannot join, if that has failed four times in a row.
+    pub fn persistent_failure(&self, host: HostId) -> Option<String> {
+        let failure = self
+            .failures
+            .get(&host)
+            .filter(|it| it.backoff >= JOIN_BACKOFF[0] * 8)?;
+        Some(failure.text.clone())
+    }
+
+    fn names(&self) -> Vec<ReplicaName> {
+        self.members.values().map(|member| member.name.clone()).collect()
+    }
+
+    fn add_member(&mut self, host: HostId, name: ReplicaName) {
+        let (vm, lost) = (
+            self.machine.key().vm,
+            self.replication.wait_until_lost(&name, self.stall_timeout),
+        );
+        let watch = Some(BackgroundResult::spawn(&self.shared, async move {
+            let why = lost.await;
+            tracing::warn!(%vm, %host, why, "replica lost");
+            why
+        }));
+        self.members.insert(host, AttachedReplica { name, watch });
+    }
+
+    /// The hosts that cannot begin or finish a join now.
+    pub fn ineligible_hosts(&self, replica_set: &ReplicaSet<'_>) -> BTreeSet<HostId> {
+        let can_join = is_steady(&self.machine.state().borrow()) && self.disk_to_grow(replica_set).is_none();
+        let waits = |host: &HostId| {
+            self.failures
+                .get(host)
+                .is_some_and(|failure| failure.until > Instant::now())
+        };
+        let hosts = replica_set.replicas.value.replicas.keys().copied();
+        hosts.filter(|host| !can_join || waits(host)).collect()
+    }
+
+    /// The disk that is to grow now.
+    fn disk_to_grow<'a>(&self, replica_set: &ReplicaSet<'a>) -> Option<&'a Disk> {
+        let is_refused = |disk: &Disk| self.failed_resize.as_ref().is_some_and(|(refused, _)| refused == disk);
+        let disk = record::disk_to_grow(&self.spec, replica_set.spec()?).filter(|disk| !is_refused(disk));
+        disk.filter(|_| is_steady(&self.machine.state().borrow()))
+    }
+
+    /// Takes the next step to grow a disk, if there is one. QEMU does not resize a disk that has replicas: they leave,
+    /// and grow when they join again.
+    pub async fn grow(&mut self, replica_set: &ReplicaSet<'_>) -> Result<bool, KeeperError> {
+        let Some(disk) = self.disk_to_grow(replica_set) else {
+            return Ok(false);
+        };
+        self.end_join(None);
+        if !self.members.is_empty() {
+            self.members.values_mut().for_each(|member| member.watch = None);
+            return Ok(true);
+        }
+        self.clean_up_detached().await?;
+        let (name, size_mb) = (disk.name.clone(), disk.size_mb);
+        self.failed_resize = match self
+            .machine
+            .change_devices(HotplugCommand::ResizeDisk { name, size_mb })
+            .await
+        {
+            Ok(()) => None,
+            Err(error @ (MachineError::Busy { .. } | MachineError::InvalidState { .. })) => return Err(error.into()),
+            Err(error) => {
+                let why = format!(
+                    "disk {} cannot be resized until the next start: {}",
+                    disk.name,
+                    error_chain(&error)
+                );
+                Some((disk.clone(), why))
+            }
+        };
+        Ok(true)
+    }
+
+    pub fn observe(&mut self, replica_set: &ReplicaSet<'_>) -> primary::PrimaryQemu {
+        self.update_join(replica_set);
+        let state = self.machine.state().borrow().clone();
+        let is_stalled = state.qemu == QemuRunState::IoError;
+        let has_failed_disk = is_stalled && self.has_failed_disk.load(Ordering::Relaxed);
+        let retries = is_stalled && !has_failed_disk && self.retry_at.is_some_and(|at| at <= Instant::now());
+        let guest = match state.phase {
+            QemuPhase::PoweredOff(_) => GuestRunState::Off,
+            _ if retries || self.is_change_incomplete || self.replication.is_halted() => GuestRunState::Paused,
+            // Or it is not the keeper's to resume: the loop of the VMs starts it, or a user has paused it.
+            _ => GuestRunState::Running,
+        };
+        let replica = |(host, member): (&HostId, &AttachedReplica)| {
+            let has_all_disks = member.watch.is_some();
+            let is_healthy = member.watch.as_ref().is_some_and(|lost| lost.get().is_none());
+            (
+                *host,
+                primary::AttachedReplica {
+                    has_all_disks,
+                    is_healthy,
+                },
+            )
+        };
+        let has_lease = self.deps.rights.borrow().lease_left_ms(boottime_ms()) > 0;
+        primary::PrimaryQemu {
+            guest,
+            // A thaw may have to wait for a replica, so the keeper does not wait for the thaw.
+            is_frozen: state.frozen && !has_lease,
+            has_failed_disk: has_failed_disk && replica_set.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
+            replicas: self.members.iter().map(replica).collect(),
+            resync: self.joining.as_ref().map(|joining| joining.join),
+        }
+    }
+
+    /// Notes how far the join is, and ends it if it has succeeded, has failed, or is no longer wanted.
+    fn update_join(&mut self, replica_set: &ReplicaSet<'_>) {
+        self.failures.retain(|host, _| {
+            let replica = replica_set
+                .replica(*host)
+                .filter(|_| replica_set.has_open_session(*host));
+            replica.is_some_and(|replica| replica.state != ReplicaState::InSync)
+        });
+        let Some(joining) = &mut self.joining else { return };
+        if !joining.join.is_current(replica_set) {
+            return self.end_join(None);
+        }
+        match (joining.join.step, joining.resync_result.get().cloned()) {
+            (ResyncPhase::Copying, Some(Ok(()))) => joining.join.step = ResyncPhase::Converged,
+            (_, Some(Err(why))) => self.end_join(Some(&why)),
+            _ => {}
+        }
+    }
+
+    fn end_join(&mut self, failure: Option<&str>) {
+        let Some(JoiningReplica {
+            join, name, host_name, ..
+        }) = self.joining.take()
+        else {
+            return;
+        };
+        if !self.members.contains_key(&join.to) {
+            self.detached.push(name);
+        }
+        if let Some(why) = failure {
+            self.postpone_join(join.to, &host_name, why);
+        }
+    }
+
+    /// The copy on this host could not join.
+    pub fn postpone_join(&mut self, host: HostId, host_name: &str, why: &str) {
+        let text = format!("the replica on host {host_name} cannot sync: {why}");
+        tracing::warn!(vm = %self.machine.key().vm, "replication: {text}");
+        let [first, longest] = JOIN_BACKOFF;
+        let backoff = self
+            .failures
+            .get(&host)
+            .map_or(first, |last| longest.min(last.backoff * 2));
+        let until = Instant::now() + backoff;
+        self.failures.insert(host, JoinFailure { text, backoff, until });
+    }
+
+    /// The record says that this export is being copied to.
+    pub fn begin_join(
+        &mut self,
+        replica_set: &ReplicaSet<'_>,
+        to: HostId,
+        (export, revision): (ReplicaEpoch, u64),
+        full: bool,
+    ) -> Result<(), KeeperError> {
+        let resync = ReplicaResync::new(
+            &self.deps,
+            (&self.replication, &self.spec),
+            replica_set,
+            to,
+            (export, revision),
+        )?;
+        let mode = match replica_set.replica(to).and_then(|replica| replica.boot) {
+            None => ResyncMode::Full,
+            Some(_) if full => ResyncMode::Compare,
+            Some(_) => ResyncMode::DirtyBitmap,
+        };
+        tracing::info!(vm = %replica_set.vm, host = %to, ?mode, "syncing a replica");
+        let (step, name, stall_timeout) = (ResyncPhase::Copying, resync.name.clone(), self.stall_timeout);
+        let filled = async move {
+            resync
+                .run(mode, stall_timeout)
+                .await
+                .map_err(|error| error_chain(&error))
+        };
+        self.end_join(None);
+        self.joining = Some(JoiningReplica {
+            join: primary::Resync { to, export, step },
+            name,
+            host_name: replica_set.view.host_name(to),
+            resync_result: BackgroundResult::spawn(&self.shared, filled),
+        });
+        Ok(())
+    }
+
+    /// Removes what is left of replicas that have departed.
+    pub async fn clean_up_detached(&mut self) -> Result<(), KeeperError> {
+        if !self.detached.is_empty() {
+            self.replication.detach(&self.detached).await?;
+            self.detached.clear();
+            // While a replica is being filled, a write of the guest waits for it, and fails with it.
+            self.retry_at = Some(Instant::now());
+            self.shared.wake.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Does what can wait until nothing else is to be done.
+    pub async fn maintain(&mut self) -> Result<(), KeeperError> {
+        self.clean_up_detached().await?;
+        if self.members.is_empty() || self.flush_at > Instant::now() {
+            return Ok(());
+        }
+        self.flush_at = Instant::now() + FLUSH_INTERVAL;
+        match self.replication.flush(&self.names()).await {
+            // QEMU has reported which member has failed.
+            Ok(()) | Err(ReplicationError::Qmp(QmpError::Refused { .. })) => Ok(()),
+            Err(error) => Err(self.on_change_failed(error.into())),
+        }
+    }
+
+    /// Flushes all copies of a guest that has powered off, and lets QEMU end. Returns whether they are equal; `None`:
+    /// this was done before.
+    pub async fn flush_and_allow_exit(&mut self) -> Option<bool> {
+        let _delays_end = self.exit_blocker.take()?;
+        Some(self.replication.flush(&self.names()).await.is_ok())
+    }
+
+    pub async fn execute(&mut self, replica_set: &ReplicaSet<'_>, action: &PrimaryAction) -> Result<(), KeeperError> {
+        let _delays_pause = self.machine.delay_pause().await;
+        let done = match *action {
+            PrimaryAction::Kill => return Ok(self.machine.kill().await?),
+            PrimaryAction::Attach(host) => self.attach(replica_set, host).await,
+            PrimaryAction::Detach(_) => self.detach(replica_set).await,
+            PrimaryAction::FinishResync(host) => self.finish_join(host).await,
+            PrimaryAction::Flush(_) => self.flush_joined().await,
+            PrimaryAction::Continue => self.resume_guest(replica_set).await,
+            _ => Err(KeeperError::Peer(format!("this version does not support {action:?}"))),
+        };
+        done.map_err(|error| self.on_change_failed(error))
+    }
+
+    fn on_change_failed(&mut self, error: KeeperError) -> KeeperError {
+        self.is_change_incomplete = true;
+        self.members.values_mut().for_each(|member| member.watch = None);
+        self.end_join(Some(&error_chain(&error)));
+        error
+    }
+
+    /// Adds a replica that is equal, before the guest's first instruction.
+    async fn attach(&mut self, replica_set: &ReplicaSet<'_>, host: HostId) -> Result<(), KeeperError> {
+        let Some((replica, name)) = replica_set
+            .replica(host)
+            .and_then(|replica| Some((replica, replica_name(replica)?)))
+        else {
+            return Err(KeeperError::Peer("the host has no replica".to_owned()));
+        };
+        let staying = self.names();
+        let member = AttachedReplica {
+            name: name.clone(),
+            watch: None,
+        };
+        self.members.insert(host, member);
+        let resync = ReplicaResync::new(
+            &self.deps,
+            (&self.replication, &self.spec),
+            replica_set,
+            host,
+            (replica.export, replica_set.view.revision),
+        )?;
+        let attached = timeout(ATTACH_TIMEOUT, resync.attach()).await;
+        attached
+            .map_err(|_| KeeperError::Peer("a replica is not responding: starting the VM without it".to_owned()))??;
+        self.add_member(host, name.clone());
+        Ok(self.replication.join(&name, &staying).await?)
+    }
+
+    /// Takes out all replicas that are not in the set.
+    async fn detach(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
+        let lost = self.joining.as_ref().and_then(|joining| {
+            let member = self.members.get(&joining.join.to)?;
+            member.watch.as_ref()?.get().cloned()
+        });
+        self.end_join(lost.as_deref());
+        let is_in = |host: &HostId| {
+            replica_set
+                .replica(*host)
+                .is_some_and(|replica| replica.state == ReplicaState::InSync)
+        };
+        let leaving = self.members.extract_if(.., |host, _| !is_in(host));
+        self.detached.extend(leaving.map(|(_, member)| member.name));
+        self.replication.leave(&self.names()).await?;
+        (self.is_change_incomplete, self.retry_at) = (false, Some(Instant::now()));
+        Ok(())
+    }
+
+    async fn finish_join(&mut self, host: HostId) -> Result<(), KeeperError> {
+        let Some(name) = self.joining.as_ref().map(|joining| joining.name.clone()) else {
+            return Ok(());
+        };
+        let staying = self.names();
+        // It is watched from now on, so that the paused guest does not wait for it if it falls silent.
+        self.add_member(host, name.clone());
+        self.replication.join(&name, &staying).await?;
+        self.set_step(ResyncPhase::Mirroring);
+        Ok(())
+    }
+
+    async fn flush_joined(&mut self) -> Result<(), KeeperError> {
+        self.replication.flush(&self.names()).await?;
+        self.set_step(ResyncPhase::Flushed);
+        Ok(())
+    }
+
+    fn set_step(&mut self, step: ResyncPhase) {
+        if let Some(joining) = &mut self.joining {
+            joining.join.step = step;
+        }
+    }
+
+    async fn resume_guest(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
+        if self.is_change_incomplete {
+            self.detach(replica_set).await?;
+        }
+        self.replication.resume(&self.names()).await?;
+        self.retry_at = (!self.members.is_empty() || self.joining.is_some()).then(|| Instant::now() + RETRY_INTERVAL);
+        Ok(())
+    }
+}

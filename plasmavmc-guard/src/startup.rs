@@ -1,0 +1,134 @@
+//! Starting a guard in the background, so that any number of starters end up with exactly one.
+//!
+//! Who starts does not matter, since the lock of the directory decides who stays. A starter waits until a guard
+//! answers, its own or another's.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::daemon::GuardOptions;
+use crate::wire::socket;
+
+/// The exit code of a guard whose directory another one holds.
+pub const EXIT_LOCKED: u8 = 3;
+
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const READY: &[u8] = b"ready\n";
+const LOG: &str = "guard.log";
+/// A log that grew beyond it is begun anew by the next start.
+const MAX_LOG_BYTES: u64 = 1024 * 1024;
+
+/// Tells whoever started this guard that it listens, and lets go of standard output.
+pub fn notify_ready() {
+    // A starter that is gone needs no word, and without /dev/null the pipe just stays.
+    let _ = io::stdout().write_all(READY).and_then(|()| io::stdout().flush());
+    if let Ok(dev_null) = OpenOptions::new().write(true).open("/dev/null") {
+        let _ = rustix::stdio::dup2_stdout(&dev_null);
+    }
+}
+
+/// Returns when a guard serves the directory. The one started here, if any, is nobody's child any more when this
+/// process ends.
+pub fn start(options: &GuardOptions) -> Result<()> {
+    if socket::connect(&options.directory).is_ok() {
+        return Ok(());
+    }
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut guard = spawn_guard(options)?;
+    let stdout = guard.stdout.take().context("the guard has no standard output")?;
+    if wait_for_ready(stdout, deadline)? {
+        return Ok(());
+    }
+    // It ended, or closed its output to no purpose.
+    let code = wait_for_exit(&mut guard, deadline)?;
+    if code != Some(i32::from(EXIT_LOCKED)) {
+        let log = options.directory.join(LOG);
+        bail!("the guard did not start (exit code {code:?}): see {}", log.display());
+    }
+    wait_for_other_guard(options, deadline)
+}
+
+fn spawn_guard(options: &GuardOptions) -> Result<Child> {
+    let mut builder = std::fs::DirBuilder::new();
+    let directory = &options.directory;
+    builder
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
+    let path = directory.join(LOG);
+    let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
+    let log = log.with_context(|| format!("cannot open {}", path.display()))?;
+    if log.metadata()?.len() > MAX_LOG_BYTES {
+        log.set_len(0)?;
+    }
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("run").arg("--dir").arg(directory);
+    if options.leave_running {
+        command.arg("--leave-running");
+    }
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+    // What somebody's terminal or script has left open would stay so for as long as VMs run, with its locks, and have
+    // the numbers that belong to theirs.
+    crate::sys::close_on_exec_from(3)?;
+    command.spawn().context("cannot start the guard")
+}
+
+/// `false` if it closed its output without saying so.
+fn wait_for_ready(mut stdout: ChildStdout, deadline: Instant) -> Result<bool> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if !is_readable_within(&stdout, left)? {
+        bail!("the guard did not start listening within {START_TIMEOUT:?}");
+    }
+    let mut word = [0; READY.len()];
+    match io::Read::read_exact(&mut stdout, &mut word) {
+        Ok(()) => Ok(word == READY),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn wait_for_exit(guard: &mut Child, deadline: Instant) -> Result<Option<i32>> {
+    let pidfd = rustix::process::pidfd_open(
+        rustix::process::Pid::from_child(guard),
+        rustix::process::PidfdFlags::empty(),
+    )?;
+    if !is_readable_within(&pidfd, deadline.saturating_duration_since(Instant::now()))? {
+        bail!("the guard is not listening and has not exited: pid {}", guard.id());
+    }
+    Ok(guard.wait()?.code())
+}
+
+/// Another starter's guard holds the lock and will listen in a moment. Nothing can be waited for but time.
+fn wait_for_other_guard(options: &GuardOptions, deadline: Instant) -> Result<()> {
+    while Instant::now() < deadline {
+        match socket::connect(&options.directory) {
+            Ok(_) => return Ok(()),
+            Err(_) => pause(Duration::from_millis(5))?,
+        }
+    }
+    bail!(
+        "a process has locked {} but is not listening: possibly a hung guard",
+        options.directory.join("guard.lock").display()
+    )
+}
+
+fn is_readable_within(source: impl AsFd, timeout: Duration) -> Result<bool> {
+    let ready = poll(
+        &mut [PollFd::new(&source, PollFlags::IN)],
+        Some(&Timespec::try_from(timeout)?),
+    )?;
+    Ok(ready > 0)
+}
+
+fn pause(time: Duration) -> Result<()> {
+    poll(&mut [], Some(&Timespec::try_from(time)?))?;
+    Ok(())
+}

@@ -1,0 +1,365 @@
+//! What this host reports in its heartbeats: its usage, and what it has.
+//!
+//! Facts are collected by their own task, never while a heartbeat is due: a pool whose storage hangs must not stop the
+//! heartbeats of a healthy host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_disks::pools::AvailablePools;
+use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation, StorageUnresponsive};
+use plasmavmc_net::uplink;
+use plasmavmc_store::Cache;
+use plasmavmc_store::clock::boottime_ms;
+use plasmavmc_types::{
+    BridgeName, Capacity, HostId, HostInfo, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_unmanaged_bridge,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+use super::heartbeat::HeartbeatPayload;
+use super::prepare::Provisioner;
+use super::probe;
+use super::probe::SharedPoolProbes;
+use super::referenced_files::ReferencedFiles;
+use super::vms::HostUsage;
+
+const KIB_PER_MIB: u64 = 1024;
+/// Texts in a heartbeat are truncated to this length.
+const MAX_TEXT_BYTES: usize = 500;
+const MAX_LIST_LEN: usize = 64;
+/// Facts are collected again at this interval, and whenever one of them is known to have changed.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval of the checks for due probes of shared pools, and for new links: people who create a bridge want to start a
+/// VM on it at once.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const SYS_CLASS_NET: &str = "/sys/class/net";
+
+/// Calculates the capacity of a host from its size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CapacityRule {
+    /// Number of vcpus for each processor.
+    pub vcpus_per_cpu: u32,
+    /// Processors reserved for the host itself.
+    pub reserve_vcpus: u32,
+    /// Share of the memory that VMs may use; more than 100 overcommits it.
+    pub memory_percent: u32,
+    /// Memory reserved for the host itself.
+    pub reserve_memory_mb: u64,
+}
+
+impl Default for CapacityRule {
+    fn default() -> Self {
+        Self {
+            vcpus_per_cpu: 16,
+            reserve_vcpus: 0,
+            memory_percent: 100,
+            reserve_memory_mb: 512,
+        }
+    }
+}
+
+impl CapacityRule {
+    /// At least one of each, so that a host without free capacity can still report itself.
+    pub fn apply(self, cpus: u32, memory_mb: u64) -> Capacity {
+        let cpus = cpus.saturating_sub(self.reserve_vcpus);
+        let memory_mb = memory_mb.saturating_sub(self.reserve_memory_mb);
+        Capacity {
+            vcpus: cpus.saturating_mul(self.vcpus_per_cpu).max(1),
+            memory_mb: (memory_mb.saturating_mul(u64::from(self.memory_percent)) / 100).max(1),
+        }
+    }
+
+    /// The capacity of this host.
+    pub fn local_capacity(self) -> Capacity {
+        let cpus = std::thread::available_parallelism().map_or(1, |cpus| u32::try_from(cpus.get()).unwrap_or(u32::MAX));
+        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        self.apply(cpus, memory_mb(&meminfo).unwrap_or(0))
+    }
+}
+
+fn memory_mb(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib / KIB_PER_MIB)
+}
+
+/// Collects the content of the heartbeats.
+#[derive(Debug)]
+pub struct InventoryCollector {
+    provisioner: Arc<Provisioner>,
+    probes: SharedPoolProbes,
+    files: ReferencedFiles,
+    cache: Cache,
+    usage: watch::Receiver<HostUsage>,
+}
+
+impl InventoryCollector {
+    pub fn new(
+        provisioner: Arc<Provisioner>,
+        probes: SharedPoolProbes,
+        cache: Cache,
+        usage: watch::Receiver<HostUsage>,
+    ) -> Self {
+        Self {
+            provisioner,
+            probes,
+            files: ReferencedFiles::new(),
+            cache,
+            usage,
+        }
+    }
+
+    /// The content of the first heartbeat. It is complete, so that a restarted server offers what it offered before.
+    pub async fn initial_payload(&mut self) -> HeartbeatPayload {
+        let provisioner = Arc::clone(&self.provisioner);
+        // Hanging storage delays this only once, however many checks follow.
+        let pools = provisioner.pools().locations().map(|(_, location)| location);
+        let pools: Vec<StorageLocation> = pools.collect();
+        let _ = tokio::join!(self.probe(), provisioner.storage.check_responsive(&pools));
+        self.files.refresh(&self.cache).await;
+        HeartbeatPayload {
+            facts: self.collect(&[]).await,
+            ..HeartbeatPayload::default()
+        }
+    }
+
+    /// Keeps `load` up to date until `stop` is cancelled. The locks in shared pools are held for as long as this runs.
+    pub async fn run(mut self, load: watch::Sender<HeartbeatPayload>, stop: CancellationToken) {
+        let mut ticker = tokio::time::interval(PROBE_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut looked: Option<Instant> = None;
+        let mut network_warnings = self.provisioner.networks.warnings();
+        loop {
+            let warnings = self.usage.borrow().warnings.clone();
+            let is_tick = tokio::select! {
+                () = stop.cancelled() => return,
+                Ok(()) = self.usage.changed() => false,
+                _ = ticker.tick() => true,
+            };
+            let has_links = |load: &HeartbeatPayload| {
+                let now = detect_links();
+                (&load.facts.bridges, &load.facts.uplink) == (&now.bridges, &now.uplink)
+            };
+            let has_changed =
+                is_tick && (self.probe().await | self.files.refresh(&self.cache).await || !has_links(&load.borrow()));
+            let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
+            let has_changed = has_changed || network_warnings != before;
+            let is_time = looked.is_none_or(|looked| looked.elapsed() >= COLLECT_INTERVAL);
+            let known = self.usage.borrow_and_update().clone();
+            let facts = match has_changed || is_time || known.warnings != warnings {
+                true => Some(self.collect(&known.warnings).await),
+                false => None,
+            };
+            if facts.is_some() {
+                looked = Some(Instant::now());
+            }
+            load.send_modify(|load| {
+                load.usage = known.usage;
+                if let Some(facts) = facts {
+                    load.facts = facts;
+                }
+            });
+        }
+    }
+
+    /// Returns the available pools, and warnings about the others. A pool whose storage hangs does not affect the
+    /// others.
+    async fn scan_pools(&self) -> AvailablePools {
+        let shared: Arc<BTreeSet<PoolName>> = Arc::new(self.probes.passed().cloned().collect());
+        let reported = Arc::new(self.cache.read(|view| reported_pool_ids(view, self.probes.host())));
+        let scans = self.provisioner.pools().split().map(async |(location, pool)| {
+            self.provisioner.storage.check_responsive(&[location]).await?;
+            let (shared, reported) = (Arc::clone(&shared), Arc::clone(&reported));
+            let scan = tokio::task::spawn_blocking(move || pool.available(&shared, &reported));
+            // A pool that starts to hang only now counts as absent; the next check reports it.
+            let present = tokio::time::timeout(PROBE_TIMEOUT, scan).await;
+            Ok::<_, StorageUnresponsive>(present.ok().and_then(Result::ok).unwrap_or_default())
+        });
+        let mut present = AvailablePools::default();
+        for looked in join_all(scans).await {
+            match looked {
+                Ok(pool) => present.merge(pool),
+                Err(silence) => present
+                    .warnings
+                    .push(format!("{silence}: the pool is unavailable until it responds")),
+            }
+        }
+        present.pools.truncate(MAX_LIST_LEN);
+        present
+    }
+
+    /// Facts that contain only the accelerator, and what guests can get with it.
+    async fn detect_processor(&self, warnings: &mut Vec<String>) -> HostInfo {
+        let mut facts = HostInfo::default();
+        let Some(spec) = default_vm_spec() else { return facts };
+        match self.provisioner.accelerator_for(&spec).await {
+            Err(error) => {
+                facts.accelerator = truncate_text(&format!("none: {error}"));
+                facts.kvm_problem = Some(truncate_text(&format!("KVM does not work: {error}")));
+            }
+            Ok(verdict) => {
+                facts.accelerator = truncate_text(&format!("{}: {}", verdict.accelerator, verdict.reason));
+                facts.kvm_problem = verdict.is_fallback.then(|| {
+                    truncate_text(&format!(
+                        "KVM does not work, so VMs are emulated and slow (set accel = tcg to \
+                         accept this): {}",
+                        verdict.reason
+                    ))
+                });
+                match self.provisioner.processor(verdict.accelerator).await {
+                    Ok(processor) => facts.processor = Some(processor),
+                    Err(error) => warnings.push(format!(
+                        "cannot detect the supported CPU models, so live migration might fail: \
+                         {error}"
+                    )),
+                }
+            }
+        }
+        warnings.extend(facts.kvm_problem.clone());
+        facts
+    }
+
+    async fn probe(&mut self) -> bool {
+        let cache = &self.cache;
+        let read = |pool: &PoolName, me| cache.read(|view| probe::live_peers(view, pool, me));
+        self.probes.check_if_due(boottime_ms(), read).await
+    }
+
+    /// Collects all facts. The state of shared pools comes from the probes. `warnings` are further warnings for people.
+    async fn collect(&self, warnings: &[String]) -> HostInfo {
+        let present = self.scan_pools().await;
+        let mut all_warnings = present.warnings;
+        all_warnings.extend(self.probes.warnings());
+        all_warnings.extend(self.provisioner.networks.warnings());
+        all_warnings.extend(warnings.iter().cloned());
+        let HostInfo {
+            accelerator,
+            kvm_problem,
+            processor,
+            ..
+        } = self.detect_processor(&mut all_warnings).await;
+        let is_present = |pool: &&PoolName| present.pools.contains(pool);
+        let shared_by_all = self.probes.passed().filter(is_present);
+        let HostInfo { bridges, uplink, .. } = detect_links();
+        let config = &self.provisioner.config;
+        let is_absent = |pool: &&PoolName| !present.pools.contains(pool);
+        HostInfo {
+            absent_pools: config
+                .pools
+                .keys()
+                .filter(is_absent)
+                .take(MAX_LIST_LEN)
+                .cloned()
+                .collect(),
+            shared_pools: shared_by_all.take(MAX_LIST_LEN).cloned().collect(),
+            pool_ids: present.ids.into_iter().take(MAX_LIST_LEN).collect(),
+            pool_places: present.locations.into_iter().take(MAX_LIST_LEN).collect(),
+            pools: present.pools,
+            bridges,
+            uplink,
+            files: self.files.present().to_vec(),
+            accelerator,
+            kvm_problem,
+            processor,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            warnings: all_warnings
+                .iter()
+                .take(MAX_LIST_LEN)
+                .map(|text| truncate_text(text))
+                .collect(),
+        }
+    }
+}
+
+/// The pool ids that other hosts report for the pools they share.
+fn reported_pool_ids(view: &ClusterView, me: HostId) -> BTreeMap<PoolName, PoolId> {
+    let others = view.hosts.iter().filter(|(id, _)| **id != me);
+    let heartbeats = others.filter_map(|(_, known)| known.heartbeat.as_ref());
+    let reported = heartbeats.flat_map(|heartbeat| &heartbeat.value.facts.pool_ids);
+    reported.map(|(pool, id)| (pool.clone(), *id)).collect()
+}
+
+/// A VM with default settings, to probe the accelerator with.
+fn default_vm_spec() -> Option<VmSpec> {
+    VmSpec::new(VmSpecFields::new(VmName::new("usual").ok()?, 1, 64)).ok()
+}
+
+/// Facts that contain only the links that VMs can be connected to.
+pub(super) fn detect_links() -> HostInfo {
+    HostInfo {
+        bridges: bridges(Path::new(SYS_CLASS_NET)),
+        uplink: uplink(),
+        ..HostInfo::default()
+    }
+}
+
+/// The bridges that people made.
+fn bridges(class_net: &Path) -> Vec<BridgeName> {
+    let interfaces = std::fs::read_dir(class_net).into_iter().flatten().flatten();
+    let bridges = interfaces.filter(|interface| interface.path().join("bridge").is_dir());
+    let names = bridges.filter_map(|bridge| BridgeName::new(bridge.file_name().into_string().ok()?).ok());
+    let mut names: Vec<BridgeName> = names.filter(is_unmanaged_bridge).collect();
+    names.sort_unstable();
+    names.truncate(MAX_LIST_LEN);
+    names
+}
+
+/// Puts a warning before all others.
+pub(super) fn prepend_warning(facts: &mut HostInfo, text: &str) {
+    facts.warnings.insert(0, truncate_text(text));
+    facts.warnings.truncate(MAX_LIST_LEN);
+}
+
+fn truncate_text(text: &str) -> String {
+    let mut end = text.len().min(MAX_TEXT_BYTES);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text[..end].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capacity_follows_from_size_and_is_never_zero() {
+        let rule = CapacityRule {
+            vcpus_per_cpu: 4,
+            reserve_vcpus: 1,
+            memory_percent: 50,
+            reserve_memory_mb: 1000,
+        };
+        let check = |cpus, memory_mb, expected: (u32, u64)| {
+            let capacity = rule.apply(cpus, memory_mb);
+            assert_eq!((capacity.vcpus, capacity.memory_mb), expected);
+        };
+        check(8, 9000, (28, 4000));
+        check(1, 900, (1, 1));
+        assert_eq!(memory_mb("MemFree: 1 kB\nMemTotal:       2097152 kB\n"), Some(2048));
+        assert_eq!(memory_mb("what"), None);
+    }
+
+    #[test]
+    fn only_bridges_that_people_made_are_told() {
+        let net = tempfile::tempdir().unwrap();
+        for device in ["br1/bridge", "br0/bridge", "eth0", "pn3/bridge", "pb30/bridge"] {
+            std::fs::create_dir_all(net.path().join(device)).unwrap();
+        }
+        let names: Vec<String> = bridges(net.path()).iter().map(ToString::to_string).collect();
+        assert_eq!(names, ["br0", "br1"]);
+    }
+
+    #[test]
+    fn long_texts_are_cut_between_characters() {
+        assert_eq!(truncate_text("short"), "short");
+        assert_eq!(truncate_text(&"ä".repeat(300)).len(), MAX_TEXT_BYTES);
+    }
+}

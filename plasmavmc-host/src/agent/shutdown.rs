@@ -1,0 +1,27 @@
+//! A shutdown of this host that cannot be stored, because there is no quorum.
+
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+
+use super::vms::HostEvent;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone)]
+pub struct LocalShutdown(pub(super) mpsc::Sender<HostEvent>);
+
+impl LocalShutdown {
+    /// Has the guests power off by then. Returns how many still execute; `None` if the host agent does not answer.
+    pub async fn request(&self, until_ms: u64) -> Option<usize> {
+        let (executing, answer) = oneshot::channel();
+        let request = async {
+            self.0
+                .send(HostEvent::HostShutdown { until_ms, executing })
+                .await
+                .ok()?;
+            answer.await.ok()
+        };
+        tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?
+    }
+}

@@ -1,0 +1,447 @@
+//! Carries out decisions, and handles their results.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use plasmavmc_core::reconcile::{HostAction, HostSnapshot, HostWrite, MachineActivity, WriteKind};
+use plasmavmc_disks::pools::storage;
+use plasmavmc_kvm::machine::{Machine, QemuPhase};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Key, WriteError, commit, failpoint, task};
+use plasmavmc_types::{AgentPolicy, AttemptId, VmId};
+use tokio::time::Instant;
+
+use super::disks::start_params;
+use super::entry::{RunningAction, TrackedMachine, fresh_attempt, resource_usage};
+use super::guest::ObservedGuest;
+use super::observe::{identify_process, observe};
+use super::ready::ReadinessState;
+use super::work::{FailedStart, HostEvent};
+use super::{VmManager, health, migrate, work};
+use crate::agent::prepare::StartAttempt;
+
+/// Pause before the remains of a failed start are checked again.
+const ADOPTION_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl VmManager {
+    pub(super) fn execute(&mut self, action: HostAction, snapshot: &HostSnapshot) {
+        match action {
+            HostAction::Write(write) => self.write(*write),
+            HostAction::Launch { .. } => {
+                if let Some((start, _)) = start_params(&action, snapshot) {
+                    self.launch(start);
+                }
+            }
+            HostAction::CreateDisks { .. } => {
+                if let Some((start, status)) = start_params(&action, snapshot) {
+                    self.create_disks(start, status);
+                }
+            }
+            HostAction::ChangeDevice { .. } => self.change_device(&action, snapshot),
+            HostAction::RemoveDisks { vm, attempt } => self.remove_disks(vm, attempt, snapshot),
+            HostAction::Cont { vm, attempt } => {
+                self.spawn_action(vm, attempt, MachineActivity::Cont, work::start_guest)
+            }
+            HostAction::ReceiveMigration { vm, attempt, leased } => {
+                self.receive_migration(vm, attempt, leased, snapshot)
+            }
+            HostAction::SendMigration { vm, attempt } => self.send_migration(vm, attempt, snapshot),
+            HostAction::ResumeOnDestination { vm, attempt } => self.resume_on_destination(vm, attempt),
+            HostAction::ResumeOnSource { vm, attempt } => {
+                self.spawn_action(vm, attempt, MachineActivity::Cont, migrate::resume_on_source)
+            }
+            HostAction::Pause { vm, attempt } => self.pause_on_low_space(vm, attempt),
+            HostAction::Resume { vm, attempt } => self.resume_after_low_space(vm, attempt),
+            HostAction::Freeze { vm, attempt } => {
+                if let Some(machine) = self.machine_of(vm, attempt) {
+                    self.freeze(vm, machine);
+                }
+            }
+            HostAction::Thaw {
+                vm,
+                attempt,
+                incarnation,
+                epoch,
+            } => {
+                if let Some(machine) = self.machine_of(vm, attempt) {
+                    self.thaw(vm, machine, incarnation, epoch);
+                }
+            }
+            HostAction::SetLease { vm, attempt, leased } => {
+                if let Some(machine) = self.machine_of(vm, attempt) {
+                    self.set_lease(vm, machine, leased, snapshot);
+                }
+            }
+            HostAction::Kill { vm, attempt, why } => {
+                tracing::info!(%vm, %attempt, ?why, "killing the VM");
+                self.spawn_action(vm, attempt, MachineActivity::Kill, work::kill);
+            }
+            HostAction::Command(ordered) => self.spawn_power_action(*ordered, snapshot),
+            HostAction::StopForShutdown { vm, attempt, until_ms } => {
+                self.stop_for_host_shutdown(vm, attempt, until_ms, snapshot)
+            }
+            HostAction::CleanUp { vm, attempt } => self.clear(vm, attempt),
+            HostAction::Retry { vm, at_ms } => {
+                let left = Duration::from_millis(at_ms.saturating_sub(wall_ms()));
+                self.entries.entry(vm).or_default();
+                self.requeue_at(vm, Instant::now() + left);
+            }
+        }
+    }
+
+    /// Starts work on the machine of an attempt, if it is still there.
+    pub(super) fn spawn_action<F>(
+        &mut self,
+        vm: VmId,
+        attempt: AttemptId,
+        activity: MachineActivity,
+        work: impl FnOnce(Machine) -> F,
+    ) where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        if let Some(work) = self.machine_of(vm, attempt).map(work) {
+            let action_id = self.begin_action(vm, activity);
+            self.spawn(async move {
+                let result = work.await;
+                HostEvent::ActionFinished { vm, action_id, result }
+            });
+        }
+    }
+
+    pub(super) fn next_action_id(&mut self) -> u64 {
+        self.last_action_id += 1;
+        self.last_action_id
+    }
+
+    pub(super) fn begin_action(&mut self, vm: VmId, activity: MachineActivity) -> u64 {
+        let action_id = self.next_action_id();
+        self.entries.entry(vm).or_default().in_progress = Some(RunningAction { activity, action_id });
+        action_id
+    }
+
+    /// Starts a task that ends with the host agent, and sends its result to the loop.
+    pub(super) fn spawn(&self, work: impl Future<Output = HostEvent> + Send + 'static) {
+        self.spawn_boxed(task::boxed(work));
+    }
+
+    fn spawn_boxed(&self, work: BoxFuture<'static, HostEvent>) {
+        let (news, cancel) = (self.events.clone(), self.cancel.clone());
+        self.tasks.spawn(task::boxed(async move {
+            let event = tokio::select! {
+                () = cancel.cancelled() => return,
+                event = work => event,
+            };
+            // An error means that the loop has ended, so the result no longer matters.
+            let _ = news.send(event).await;
+        }));
+    }
+
+    pub(super) fn machine_of(&self, vm: VmId, attempt: AttemptId) -> Option<Machine> {
+        self.entries.get(&vm)?.machine_of(attempt).cloned()
+    }
+
+    fn write(&mut self, write: HostWrite) {
+        let HostWrite { vm, kind, change } = write;
+        let action_id = self.next_action_id();
+        let entry = self.entries.entry(vm).or_default();
+        entry.pending_write = Some(action_id);
+        entry.expected_status_revision = change.expects.get(&Key::Status(vm)).copied().unwrap_or_default();
+        let step = match kind {
+            WriteKind::Claim(attempt) => {
+                entry.claimed = Some(attempt);
+                entry.new_attempt = fresh_attempt();
+                failpoint::CLAIM
+            }
+            WriteKind::ClaimCommand(operation) => {
+                entry.accepted_operation = Some(operation);
+                entry.outcome = None;
+                failpoint::OPERATION
+            }
+            WriteKind::FinishCommand(_) | WriteKind::FailCommand(_) => failpoint::OPERATION,
+            WriteKind::RestoreDesiredPower => failpoint::POWER,
+            WriteKind::Report => failpoint::STATUS,
+            WriteKind::Migration => failpoint::MIGRATION,
+            WriteKind::CommitMigration => failpoint::HAND_OVER,
+        };
+        let (kv, permits) = (Arc::clone(&self.deps.kv), Arc::clone(&self.write_permits));
+        self.spawn(async move {
+            // The semaphore is never closed.
+            let _permit = permits.acquire().await.ok();
+            let committed = step.around(commit(&*kv, change)).await;
+            let result = committed.map(|committed| committed.revision);
+            HostEvent::WriteFinished { vm, action_id, result }
+        });
+    }
+
+    fn launch(&mut self, start: StartAttempt) {
+        let vm = start.id;
+        let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
+        let action_id = self.begin_action(vm, MachineActivity::Launch);
+        let entry = self.entries.entry(vm).or_default();
+        entry.claimed = None;
+        (entry.launch_failed, entry.failed_changes) = (None, None);
+        entry.locations = locations;
+        entry.size = resource_usage(&start.spec);
+        entry.starts_paused = start.spec.start_paused;
+        let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
+        let keepers = self.deps.keepers.clone();
+        self.spawn(async move {
+            let result = work::start(provisioner, keepers, permits, start).await;
+            HostEvent::Launched { vm, action_id, result }
+        });
+    }
+
+    /// Forgets a machine that has ended, after everything about it was written.
+    fn clear(&mut self, vm: VmId, attempt: AttemptId) {
+        let entry = self.entries.entry(vm).or_default();
+        if entry
+            .tracked
+            .as_ref()
+            .is_some_and(|tracked| tracked.state.attempt == attempt)
+        {
+            entry.tracked = None;
+            self.deps.consoles.remove(vm);
+        }
+        self.dirty.insert(vm);
+    }
+
+    /// Handles a message to the loop.
+    pub(super) fn handle_event(&mut self, news: HostEvent) {
+        match news {
+            HostEvent::HostShutdown { until_ms, executing } => drop(executing.send(self.begin_host_shutdown(until_ms))),
+            HostEvent::WriteFinished { vm, action_id, result } => self.on_write_finished(vm, action_id, result),
+            HostEvent::Launched { vm, action_id, result } => {
+                if self.finish_action(vm, action_id) {
+                    self.on_launched(vm, result);
+                }
+            }
+            HostEvent::VolumesChanged { vm, action_id, outcome } => {
+                if self.finish_action(vm, action_id) {
+                    self.on_volumes_changed(vm, outcome);
+                }
+            }
+            HostEvent::VolumeDeleted { vm, volume } => self.forget_volume(vm, &volume),
+            HostEvent::DevicesChanged {
+                vm,
+                action_id,
+                generation,
+                changes,
+                failed_changes,
+            } => {
+                if self.finish_action(vm, action_id) {
+                    self.on_devices_changed(vm, generation, &changes, failed_changes);
+                }
+            }
+            HostEvent::ActionFinished { vm, action_id, result } => {
+                if !self.finish_action(vm, action_id) {
+                    return;
+                }
+                match result {
+                    Ok(()) => self.entries.entry(vm).or_default().failures = 0,
+                    Err(error) => {
+                        tracing::warn!(%vm, error, "VM action failed");
+                        self.back_off(vm);
+                    }
+                }
+            }
+            HostEvent::PowerActionFinished { vm, action_id, outcome } => {
+                if !self.finish_action(vm, action_id) {
+                    return;
+                }
+                let has_outcome = outcome.is_some();
+                self.entries.entry(vm).or_default().outcome = outcome;
+                // Another change interfered: the view shows it in a moment.
+                if !has_outcome {
+                    self.back_off(vm);
+                }
+            }
+            HostEvent::MigrationProgress {
+                vm,
+                finished_action,
+                sending,
+            } => self.on_migration_progress(vm, finished_action, sending),
+            HostEvent::Frozen { vm, attempt } => self.on_frozen(vm, attempt),
+            HostEvent::LeaseActionFinished { vm, action_id, result } => {
+                self.on_lease_action_finished(vm, action_id, result)
+            }
+            HostEvent::AdoptionRetried { vm, action_id, found } => {
+                if self.finish_action(vm, action_id) {
+                    self.entries.entry(vm).or_default().adoption_failed = None;
+                    self.register_adopted(found);
+                }
+            }
+            HostEvent::StateChanged { vm, attempt } => {
+                if let Some(tracked) = self.tracked_machine(vm, attempt) {
+                    tracked.refresh();
+                    self.dirty.insert(vm);
+                }
+            }
+            HostEvent::GuestStatus { vm, attempt, guest } => self.on_guest_status(vm, attempt, guest),
+            HostEvent::Readiness { vm, attempt, ready } => self.on_readiness(vm, attempt, ready),
+        }
+    }
+
+    pub(super) fn on_guest_status(&mut self, vm: VmId, attempt: AttemptId, guest: ObservedGuest) {
+        if let Some(tracked) = self.tracked_machine(vm, attempt) {
+            tracked.guest = guest;
+            tracked.refresh();
+            self.dirty.insert(vm);
+        }
+    }
+
+    fn on_launched(&mut self, vm: VmId, result: Result<Machine, FailedStart>) {
+        match result {
+            Ok(machine) => {
+                let starts_paused = self.entries.entry(vm).or_default().starts_paused;
+                self.track_machine(vm, machine, ObservedGuest::default(), starts_paused);
+            }
+            Err(failed) => self.on_launch_failed(vm, failed),
+        }
+    }
+
+    pub(super) fn on_launch_failed(&mut self, vm: VmId, failed: FailedStart) {
+        let entry = self.entries.entry(vm).or_default();
+        entry.launch_failed = Some(failed.failure);
+        if failed.has_leftovers {
+            let text = "the VM failed to start, and its runtime directory is not empty";
+            entry.adoption_failed = Some(text.to_owned());
+            // Usually it is the previous process of the VM, which is still exiting.
+            self.retry_adoption(vm, ADOPTION_RETRY_DELAY);
+        }
+    }
+
+    pub(super) fn finish_action(&mut self, vm: VmId, action_id: u64) -> bool {
+        self.dirty.insert(vm);
+        let Some(entry) = self.entries.get_mut(&vm) else {
+            return false;
+        };
+        // The machine's state changes before the message about it arrives. Without this refresh, an order could be
+        // reported as done together with the state from before it.
+        if let Some(tracked) = &mut entry.tracked {
+            tracked.refresh();
+        }
+        entry.finish_action(action_id)
+    }
+
+    pub(super) fn tracked_machine(&mut self, vm: VmId, attempt: AttemptId) -> Option<&mut TrackedMachine> {
+        let tracked = self.entries.get_mut(&vm)?.tracked.as_mut()?;
+        (tracked.state.attempt == attempt).then_some(tracked)
+    }
+
+    fn on_write_finished(&mut self, vm: VmId, action_id: u64, result: Result<u64, WriteError>) {
+        let Some(entry) = self
+            .entries
+            .get_mut(&vm)
+            .filter(|entry| entry.pending_write == Some(action_id))
+        else {
+            return;
+        };
+        entry.pending_write = None;
+        self.dirty.insert(vm);
+        match result {
+            Ok(revision) => {
+                entry.seen_revision = entry.seen_revision.max(revision);
+                entry.failures = 0;
+            }
+            Err(WriteError::Conflict) => self.back_off(vm),
+            Err(error) => {
+                tracing::warn!(%vm, error = %error_chain(&error), "failed to store the VM status");
+                // The transaction may still be committed, and must not meet a launch that it does not know of.
+                entry.claimed = None;
+                entry.in_doubt_revision = entry.in_doubt_revision.max(entry.expected_status_revision);
+                self.back_off(vm);
+            }
+        }
+    }
+
+    /// Registers a machine on this host, and follows its state from now on.
+    pub(super) fn track_machine(&mut self, vm: VmId, machine: Machine, guest: ObservedGuest, starts_paused: bool) {
+        let attempt = machine.key().attempt;
+        let pid = machine.state().borrow().pid;
+        let process = identify_process(pid);
+        let watching = self.watch_state(vm, &machine);
+        self.deps.consoles.add(vm, machine.clone());
+        let state = observe(&machine, process, &guest, starts_paused);
+        let entry = self.entries.entry(vm).or_default();
+        entry.tracked = Some(TrackedMachine {
+            machine: Some(machine),
+            state,
+            process,
+            guest,
+            ready: ReadinessState::default(),
+            starts_paused,
+            state_watcher: Some(watching),
+            agent_probe: None,
+        });
+        self.dirty.insert(vm);
+        tracing::debug!(%vm, %attempt, pid, "tracking the QEMU process");
+    }
+
+    fn watch_state(&self, vm: VmId, machine: &Machine) -> tokio::task::AbortHandle {
+        let (mut state, attempt, news) = (machine.state(), machine.key().attempt, self.events.clone());
+        let cancel = self.cancel.clone();
+        let watching = async move {
+            while state.changed().await.is_ok() {
+                let is_gone = matches!(state.borrow().phase, QemuPhase::Gone(_));
+                if news.send(HostEvent::StateChanged { vm, attempt }).await.is_err() || is_gone {
+                    return;
+                }
+            }
+        };
+        let task = self.tasks.spawn(task::boxed(async move {
+            tokio::select! {
+                () = cancel.cancelled() => {}
+                () = watching => {}
+            }
+        }));
+        task.abort_handle()
+    }
+
+    /// Checks the guest agent of a VM for as long as the VM should have one.
+    pub(super) fn update_agent_probe(&mut self, vm: VmId, policy: Option<AgentPolicy>) {
+        let enabled = policy.is_some_and(|policy| policy != AgentPolicy::None);
+        let Some(tracked) = self.entries.get_mut(&vm).and_then(|entry| entry.tracked.as_mut()) else {
+            return;
+        };
+        match (&tracked.machine, enabled, tracked.agent_probe.is_some()) {
+            (Some(machine), true, false) if !machine.state().borrow().phase.is_gone() => {
+                let (machine, known) = (machine.clone(), tracked.guest.clone());
+                let probe = self.watch_agent(vm, &machine, known);
+                if let Some(tracked) = self.entries.get_mut(&vm).and_then(|entry| entry.tracked.as_mut()) {
+                    tracked.agent_probe = Some(probe);
+                }
+            }
+            (_, false, true) => {
+                if let Some(probe) = tracked.agent_probe.take() {
+                    probe.abort();
+                }
+                tracked.guest = ObservedGuest::default();
+                tracked.refresh();
+            }
+            _ => {}
+        }
+    }
+
+    fn watch_agent(&self, vm: VmId, machine: &Machine, known: ObservedGuest) -> tokio::task::AbortHandle {
+        let (attempt, news, cancel) = (machine.key().attempt, self.events.clone(), self.cancel.clone());
+        let has_cloud_init_ended = |guest: &ObservedGuest| guest.facts.cloud_init_errors.is_some();
+        let (set_up, is_set_up) = tokio::sync::watch::channel(has_cloud_init_ended(&known));
+        let (installer, machine) = (self.deps.installer.clone(), machine.clone());
+        let following = health::probe_loop(machine.clone(), known, move |guest| {
+            set_up.send_replace(has_cloud_init_ended(&guest));
+            let news = news.clone();
+            // An error means that the loop has ended.
+            async move { drop(news.send(HostEvent::GuestStatus { vm, attempt, guest }).await) }
+        });
+        let task = self.tasks.spawn(task::boxed(async move {
+            tokio::select! {
+                () = cancel.cancelled() => {}
+                () = following => {}
+                () = installer.ensure_each_boot(vm, &machine, is_set_up) => {}
+            }
+        }));
+        task.abort_handle()
+    }
+}

@@ -1,0 +1,263 @@
+//! Carries out orders to running machines: stop, reboot, reset, pause, resume. Also powers guests off when their host
+//! shuts down.
+//!
+//! ```text
+//!   stop:  gate (the guest agent answers now) --> power off is written --> the guest is asked --> gone
+//!             | silent: nothing changed              | raced: no outcome, look again
+//! ```
+//! Must never happen: a graceful stop begins although the guest agent has not just answered; an order continues after
+//! its deadline.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::kv::Kv;
+use plasmavmc_core::code::Code;
+use plasmavmc_core::reconcile::{
+    AgentCheck, CommandOutcome, CommandRequest, HostSnapshot, LifecycleCommand, MachineActivity,
+};
+use plasmavmc_kvm::guests::{GuestComponent, GuestHealthReport, GuestProblem, diagnose_unresponsive, shutdown_blocker};
+use plasmavmc_kvm::machine::{Machine, MachineAction, MachineError, QemuPhase};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Transaction, WriteError, commit, failpoint};
+use plasmavmc_types::{AgentPolicy, AttemptId, OperationError, VmId};
+use tokio::time::Instant;
+
+use super::VmManager;
+use super::work::HostEvent;
+
+/// Timeout for a healthy guest agent.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum time for an order, because its deadline may have been set by another host's clock.
+const MIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between two requests to a guest that may be shutting down.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+impl VmManager {
+    pub(super) fn spawn_power_action(&mut self, request: CommandRequest, snapshot: &HostSnapshot) {
+        let vm = request.vm;
+        let Some(machine) = self.machine_of(vm, request.attempt) else {
+            return;
+        };
+        let policy = agent_policy(vm, snapshot);
+        let context = ActionContext {
+            kv: Arc::clone(&self.deps.kv),
+            machine: machine.with_policy(policy),
+            policy,
+            last_health: self.deps.consoles.last_health(vm),
+        };
+        let action_id = self.begin_action(vm, MachineActivity::Command(request.operation));
+        self.entries.entry(vm).or_default().accepted_operation = None;
+        self.spawn(async move {
+            let outcome = execute(context, request).await;
+            HostEvent::PowerActionFinished { vm, action_id, outcome }
+        });
+    }
+
+    pub(super) fn stop_for_host_shutdown(
+        &mut self,
+        vm: VmId,
+        attempt: AttemptId,
+        until_ms: u64,
+        snapshot: &HostSnapshot,
+    ) {
+        let Some(machine) = self.machine_of(vm, attempt) else {
+            return;
+        };
+        let policy = agent_policy(vm, snapshot);
+        let machine = machine.with_policy(policy);
+        let action_id = self.begin_action(vm, MachineActivity::StopForShutdown);
+        let until = Instant::now() + Duration::from_millis(until_ms.saturating_sub(wall_ms()));
+        self.spawn(async move {
+            let result = stop_for_host_shutdown(&machine, policy, until).await;
+            HostEvent::ActionFinished { vm, action_id, result }
+        });
+    }
+}
+
+/// The policy that is wanted now, which may differ from the one at the VM's start.
+fn agent_policy(vm: VmId, snapshot: &HostSnapshot) -> AgentPolicy {
+    let record = snapshot.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
+    record.map_or(AgentPolicy::Required, |record| record.value.spec().agent)
+}
+
+/// What is needed to carry out an order.
+pub struct ActionContext {
+    pub kv: Arc<dyn Kv>,
+    pub machine: Machine,
+    /// The policy that is wanted now, which may differ from the one at the VM's start.
+    pub policy: AgentPolicy,
+    /// What the last check of the guest has found.
+    pub last_health: Option<GuestHealthReport>,
+}
+
+/// Carries out an order. `None` if the stored and the local state show the result.
+pub async fn execute(context: ActionContext, request: CommandRequest) -> Option<CommandOutcome> {
+    let left = Duration::from_millis(request.deadline_ms.saturating_sub(wall_ms())).max(MIN_TIMEOUT);
+    let until = Instant::now() + left;
+    let machine = &context.machine;
+    let result = match request.command {
+        LifecycleCommand::Stop { agent_check, passed } => {
+            match check_can_shut_down(&context, MachineAction::Stop, agent_check).await {
+                Err(error) => Err(error),
+                Ok(()) => {
+                    if let Some(change) = passed
+                        && !commit_stop(&context, &change).await
+                    {
+                        return None;
+                    }
+                    failpoint::STOP.around(stop(machine, agent_check, until)).await
+                }
+            }
+        }
+        LifecycleCommand::Reboot => match check_can_reboot(&context).await {
+            Err(error) => Err(error),
+            Ok(()) => {
+                let left = until.saturating_duration_since(Instant::now());
+                failpoint::REBOOT.around(machine.reboot(left)).await
+            }
+        },
+        LifecycleCommand::Reset => failpoint::RESET.around(machine.reset()).await,
+        LifecycleCommand::Pause => failpoint::PAUSE.around(machine.pause()).await,
+        LifecycleCommand::Resume => failpoint::RESUME.around(resume(machine)).await,
+    };
+    if result.is_err() && machine.state().borrow().phase.is_gone() {
+        return None;
+    }
+    Some(CommandOutcome {
+        operation: request.operation,
+        result: result.map_err(|error| to_operation_error(&error, &context)),
+    })
+}
+
+/// Asks a guest to power off because its host is about to shut down. Nothing is written: the host's record shows why
+/// the guest ended.
+pub async fn stop_for_host_shutdown(machine: &Machine, policy: AgentPolicy, until: Instant) -> Result<(), String> {
+    let left = async {
+        ping_agent(machine, policy, MachineAction::Stop).await?;
+        failpoint::LEAVE.around(stop(machine, AgentCheck::Pending, until)).await
+    };
+    match left.await {
+        Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
+        left => left.map_err(|error| error_chain(&error)),
+    }
+}
+
+async fn ping_agent(machine: &Machine, policy: AgentPolicy, action: MachineAction) -> Result<(), MachineError> {
+    if policy != AgentPolicy::Required {
+        return Ok(());
+    }
+    let health = machine.agent().ping(AGENT_TIMEOUT).await;
+    health
+        .map(drop)
+        .map_err(|source| MachineError::AgentUnresponsive { action, source })
+}
+
+async fn check_can_shut_down(
+    context: &ActionContext,
+    action: MachineAction,
+    gate: AgentCheck,
+) -> Result<(), MachineError> {
+    if gate == AgentCheck::Passed || context.policy != AgentPolicy::Required {
+        return Ok(());
+    }
+    ping_agent(&context.machine, context.policy, action).await?;
+    match shutdown_blocker(&context.machine, context.last_health.as_ref()).await {
+        None => Ok(()),
+        Some(GuestProblem { problem, remedy }) => Err(MachineError::CannotShutDown {
+            action,
+            problem,
+            remedy,
+        }),
+    }
+}
+
+/// The machine itself refuses to reboot a guest that does not run, and says why.
+async fn check_can_reboot(context: &ActionContext) -> Result<(), MachineError> {
+    let phase = context.machine.state().borrow().phase;
+    match phase {
+        QemuPhase::Running => check_can_shut_down(context, MachineAction::Reboot, AgentCheck::Pending).await,
+        _ => Ok(()),
+    }
+}
+
+/// Resumes a guest. If it was held back at its start, it executes for the first time.
+async fn resume(machine: &Machine) -> Result<(), MachineError> {
+    let phase = machine.state().borrow().phase;
+    match phase {
+        QemuPhase::Prepared => machine.cont().await,
+        _ => machine.resume().await,
+    }
+}
+
+/// Returns whether the change was certainly committed.
+async fn commit_stop(context: &ActionContext, change: &Transaction) -> bool {
+    match failpoint::POWER.around(commit(&*context.kv, change.clone())).await {
+        Ok(_) => true,
+        Err(WriteError::Conflict) => false,
+        Err(error) => {
+            tracing::warn!(vm = %context.machine.key().vm, error = %error_chain(&error), "failed to initiate the VM stop");
+            false
+        }
+    }
+}
+
+/// Once the gate was passed under an earlier server process, the guest may be shutting down, and then any answer is
+/// possible. So this asks again until the guest is gone or the time is over.
+async fn stop(machine: &Machine, gate: AgentCheck, until: Instant) -> Result<(), MachineError> {
+    let left = || until.saturating_duration_since(Instant::now());
+    let timeout = left();
+    loop {
+        let stopped = machine.stop(left()).await;
+        if stopped.is_ok() || gate == AgentCheck::Pending {
+            return stopped;
+        }
+        let mut state = machine.state();
+        let gone = state.wait_for(|state| state.phase.is_gone());
+        let gone = tokio::time::timeout(RETRY_INTERVAL.min(left()), gone);
+        match gone.await.map(|seen| seen.is_ok()) {
+            Ok(true) => return Ok(()),
+            // The machine is closed on this side.
+            Ok(false) => return stopped,
+            Err(_) if left().is_zero() => return Err(MachineError::DidNotPowerOff { timeout }),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Names the part of the guest that is broken, as far as it is known without asking.
+fn unresponsive_agent_message(action: MachineAction, context: &ActionContext) -> String {
+    let vm = context.machine.state().borrow().spec.name.to_string();
+    let broken = |part| context.last_health.as_ref().and_then(|health| health.problem(part));
+    let before = broken(GuestComponent::Service).or_else(|| broken(GuestComponent::Package));
+    let before = before.map_or_else(String::new, |trouble| {
+        format!(" (last known problem: {})", trouble.problem)
+    });
+    format!(
+        "{action} requires the guest agent, which is not responding{before}: {}. Repair the \
+         guest, reset VM {vm} if it hangs, or use force. For a guest without an agent, set the \
+         agent policy to none",
+        diagnose_unresponsive(&context.machine).problem
+    )
+}
+
+fn to_operation_error(error: &MachineError, context: &ActionContext) -> OperationError {
+    let (code, reason) = match error {
+        MachineError::AgentUnresponsive { .. } => (Code::FailedPrecondition, "AGENT_SILENT"),
+        MachineError::CannotShutDown { .. } => (Code::FailedPrecondition, "GUEST_CANNOT_SHUT_DOWN"),
+        MachineError::DidNotPowerOff { .. } => (Code::DeadlineExceeded, "GUEST_DID_NOT_POWER_OFF"),
+        MachineError::InvalidState { .. } => (Code::FailedPrecondition, "NOT_POSSIBLE_NOW"),
+        MachineError::Busy { .. } => (Code::Aborted, "VM_BUSY"),
+        MachineError::Aborted { .. } => (Code::Aborted, "OVERTAKEN"),
+        MachineError::KillTimedOut { .. } => (Code::Internal, "PROCESS_DOES_NOT_END"),
+        MachineError::Closed => (Code::Aborted, "SERVER_STOPPING"),
+        MachineError::Agent(_) => (Code::Unavailable, "AGENT_FAILED"),
+        _ => (Code::Internal, "QEMU_FAILED"),
+    };
+    let message = match error {
+        MachineError::AgentUnresponsive { action, .. } => unresponsive_agent_message(*action, context),
+        _ => error_chain(error),
+    };
+    code.error(reason, message)
+}

@@ -1,0 +1,137 @@
+//! Runs the single current action concurrently with the task, from request to response.
+
+use std::future::Future;
+use std::pin::Pin;
+
+use plasmavmc_types::QemuRunState;
+use tokio::sync::oneshot;
+
+use super::context::{MachineContext, query_status};
+use super::devices::{self, RecordEditor};
+use super::error::MachineError;
+use super::handle::{ActionOutput, HotplugCommand, MachineCommand};
+use super::migration::{self, MigrationCommand};
+use super::{MachineAction, QemuPhase, actions, discs, limits, timeouts};
+use crate::runtime::StartRecord;
+
+/// A future that may be absent.
+pub(super) type OptionalFuture<T> = Option<Pin<Box<dyn Future<Output = T> + Send>>>;
+pub(super) type ReplySender = oneshot::Sender<Result<ActionOutput, MachineError>>;
+
+/// The action that runs concurrently with the task.
+pub(super) struct ActionInProgress {
+    pub action: MachineAction,
+    pub reply_to: Option<ReplySender>,
+    pub future: Pin<Box<dyn Future<Output = ActionOutcome> + Send>>,
+}
+
+pub(super) struct ActionOutcome {
+    pub result: Result<ActionOutput, MachineError>,
+    /// QEMU's run state after the action, if the action went through several states.
+    pub qemu: Option<QemuRunState>,
+    /// The VM's record, if the action may have changed it.
+    pub record: Option<Box<StartRecord>>,
+}
+
+/// Sends the result to the caller, or logs an error if there is no caller.
+pub(super) fn reply(reply_to: Option<ReplySender>, done: Result<ActionOutput, MachineError>) {
+    match (reply_to, done) {
+        // The caller may have stopped waiting.
+        (Some(reply_to), done) => drop(reply_to.send(done)),
+        (None, Err(error)) => tracing::warn!(%error, "background action failed"),
+        (None, Ok(_)) => {}
+    }
+}
+
+pub(super) async fn execute(
+    context: MachineContext,
+    command: MachineCommand,
+    mut editor: RecordEditor,
+) -> ActionOutcome {
+    let nothing = |result: Result<(), MachineError>| result.map(|()| ActionOutput::default());
+    let is_off = matches!(context.phase(), QemuPhase::PoweredOff(_));
+    let is_multi_step = matches!(
+        command,
+        MachineCommand::Stop { .. }
+            | MachineCommand::Reboot { .. }
+            | MachineCommand::Reset
+            | MachineCommand::Migrate(MigrationCommand::ResumeDestination | MigrationCommand::ResumeSource)
+    );
+    let done = match command {
+        MachineCommand::Cont => nothing(actions::cont(&context, MachineAction::Cont).await),
+        MachineCommand::Stop { timeout, .. } => nothing(actions::stop(&context, timeout).await),
+        MachineCommand::Reboot { timeout, .. } => nothing(actions::reboot(&context, timeout).await),
+        MachineCommand::Reset => nothing(actions::reset(&context).await),
+        MachineCommand::Pause => nothing(actions::pause(&context, &editor.directory).await),
+        MachineCommand::Resume => nothing(actions::cont(&context, MachineAction::Resume).await),
+        MachineCommand::Kill if is_off => nothing(actions::quit(&context, MachineAction::Quit).await),
+        MachineCommand::Kill => nothing(actions::kill(&context).await),
+        MachineCommand::Screenshot => devices::screenshot(&context, &editor.directory)
+            .await
+            .map(|screenshot| ActionOutput {
+                screenshot,
+                ..ActionOutput::default()
+            }),
+        MachineCommand::Migrate(step) => migration::execute(&context, &editor.record, step).await,
+        MachineCommand::HotplugCommand(plug) => {
+            let done = nothing(change_devices(&context, &mut editor, *plug).await);
+            return ActionOutcome {
+                result: done,
+                qemu: None,
+                record: Some(Box::new(editor.record)),
+            };
+        }
+        MachineCommand::Freeze
+        | MachineCommand::MarkFrozen
+        | MachineCommand::SetLeased(_)
+        | MachineCommand::Thaw
+        | MachineCommand::GetMonitor
+        | MachineCommand::Close => Ok(ActionOutput::default()),
+    };
+    // Events may lag behind what the action has seen, and an old state would be taken for the outcome.
+    let qemu = match &context.qmp {
+        Some(qmp) if is_multi_step => query_status(qmp, timeouts::COMMAND).await.ok(),
+        _ => None,
+    };
+    ActionOutcome {
+        result: done,
+        qemu,
+        record: None,
+    }
+}
+
+async fn change_devices(
+    context: &MachineContext,
+    editor: &mut RecordEditor,
+    plug: HotplugCommand,
+) -> Result<(), MachineError> {
+    // Whoever merges layers sees this action, and gives way.
+    let changing = tokio::time::timeout(timeouts::DISK_COMMAND, context.channels.change_lock.lock()).await;
+    let _changing = changing.map_err(|_| MachineError::InvalidState {
+        action: MachineAction::Devices,
+        reason: super::PhaseError::WaitingForDisk,
+    })?;
+    if let HotplugCommand::RemoveDisk { name } | HotplugCommand::ResizeDisk { name, .. } = &plug {
+        // An earlier server may have left one.
+        crate::layers::cancel_merge(context.qmp(MachineAction::Devices)?, name).await?;
+    }
+    match plug {
+        HotplugCommand::AddDisk { disk, images } => limits::add_disk(context, editor, disk, images).await,
+        HotplugCommand::RemoveDisk { name } => devices::remove_disk(context, editor, &name).await,
+        HotplugCommand::AddNic { nic, taps } => devices::add_nic(context, editor, nic, taps).await,
+        HotplugCommand::RemoveNic { name } => devices::remove_nic(context, editor, &name).await,
+        HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(context, editor, &name, size_mb).await,
+        HotplugCommand::ChangeDisc { cdrom, images } => discs::change(context, editor, cdrom, images).await,
+        HotplugCommand::LimitDisk { disk } => limits::limit_disk(context, editor, &disk).await,
+        HotplugCommand::LimitNic { nic } => limits::record_nic_limit(editor, &nic),
+        HotplugCommand::AllowPorts { ports } => limits::record_allowed_ports(editor, ports),
+    }
+}
+
+/// Waits for the future; forever if there is none.
+pub(super) async fn poll<T>(pending: &mut OptionalFuture<T>) -> T {
+    match pending {
+        Some(future) => future.as_mut().await,
+        None => std::future::pending().await,
+    }
+}

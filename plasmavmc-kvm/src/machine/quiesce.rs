@@ -1,0 +1,134 @@
+//! Keeps a guest still while its disks are sealed: its file systems frozen, and for replicas its processors stopped.
+//!
+//! Both leave a mark in the runtime directory first, so that the next server can let the guest go on.
+//!
+//! Must never: resume a guest that somebody else has paused or frozen.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_types::QemuRunState;
+use serde_json::json;
+use tokio::sync::OwnedMutexGuard;
+
+use super::context::query_status;
+use super::dispatch::{ReplySender, reply};
+use super::error::MachineError;
+use super::handle::{ActionOutput, Machine, MachineCommand};
+use super::task::{MachineTask, MonitorState};
+use super::{MachineAction, PhaseError, QemuPhase, timeouts};
+use crate::file;
+use crate::qmp::{Qmp, QmpEvents};
+use crate::replicas::key::replace_file;
+
+/// A guest first writes out all that it has cached.
+const FSFREEZE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A guest that does not execute. See [`Machine::halt`].
+#[derive(Debug)]
+pub struct HaltedGuest {
+    machine: Machine,
+    qmp: Qmp,
+    events: QmpEvents,
+    paused_by_us: bool,
+    _pause_lock: OwnedMutexGuard<()>,
+}
+
+impl MachineTask {
+    pub(super) fn share_monitor(&self, reply_to: ReplySender) {
+        let lent = match &self.monitor {
+            MonitorState::Connected(connection) if !self.state.borrow().frozen => Ok(ActionOutput {
+                monitor: Some(connection.qmp.clone()),
+                ..ActionOutput::default()
+            }),
+            _ => Err(MachineError::InvalidState {
+                action: MachineAction::Devices,
+                reason: PhaseError::Unreachable,
+            }),
+        };
+        reply(Some(reply_to), lent);
+    }
+}
+
+impl Machine {
+    /// The monitor, to change the layers of disks. Devices stay as they are until the guard is dropped.
+    pub async fn monitor(&self) -> Result<(Qmp, OwnedMutexGuard<()>), MachineError> {
+        let changing = Arc::clone(&self.channels.change_lock).lock_owned().await;
+        let qmp = self.request(MachineCommand::GetMonitor).await?.monitor;
+        Ok((qmp.ok_or(MachineError::Closed)?, changing))
+    }
+
+    fn has_marker(&self, name: &str) -> bool {
+        self.channels.directory.join(name).symlink_metadata().is_ok()
+    }
+
+    /// Asks the guest agent to freeze all file systems, and returns whether it has. [`Self::unquiesce`] has to follow in
+    /// any case.
+    pub async fn quiesce(&self) -> bool {
+        let state = self.state.borrow().clone();
+        let answers = state.phase == QemuPhase::Running && state.agent_port_open;
+        answers
+            && self.agent().ping(timeouts::AGENT).await.is_ok()
+            && replace_file(&self.channels.directory.join(file::QUIESCED)).is_ok()
+            && self.agent().freeze(FSFREEZE_TIMEOUT).await.is_ok()
+    }
+
+    pub fn is_quiesced(&self) -> bool {
+        self.has_marker(file::QUIESCED)
+    }
+
+    /// Thaws file systems that may be frozen. If the agent does not answer, [`Self::is_quiesced`] stays true.
+    pub async fn unquiesce(&self) {
+        if self.is_quiesced() && self.agent().thaw(timeouts::AGENT).await.is_ok() {
+            // If the mark stays, the guest is only asked again.
+            let _ = std::fs::remove_file(self.channels.directory.join(file::QUIESCED));
+        }
+    }
+
+    /// Stops the guest of a VM with replicas, and flushes all its disks. If this server dies now, the next one finds the
+    /// same mark as after a change of replicas. `None`: such a change is under way, or a write has failed.
+    pub async fn halt(&self, qmp: &Qmp) -> Result<Option<HaltedGuest>, MachineError> {
+        let pausing = self.delay_pause().await;
+        let before = query_status(qmp, timeouts::COMMAND).await?;
+        let paused_by_us = before == QemuRunState::Running;
+        if self.has_marker(file::HALTED) || !paused_by_us && before != QemuRunState::Paused {
+            return Ok(None);
+        }
+        if paused_by_us && replace_file(&self.channels.directory.join(file::HALTED)).is_err() {
+            return Ok(None);
+        }
+        let events = qmp.events();
+        // If it fails, the guest does not stand still, or `resume` sees why.
+        let stopped = qmp.execute_raw("stop", json!({}), timeouts::DISK_COMMAND).await;
+        let halted = HaltedGuest {
+            machine: self.clone(),
+            qmp: qmp.clone(),
+            events,
+            paused_by_us,
+            _pause_lock: pausing,
+        };
+        match stopped {
+            Ok(_) => Ok(Some(halted)),
+            Err(error) => halted.resume().await.and(Err(error.into())),
+        }
+    }
+}
+
+impl HaltedGuest {
+    /// Lets the guest go on. Returns whether it has stood still all the time, with all its writes done.
+    pub async fn resume(mut self) -> Result<bool, MachineError> {
+        let is_paused = query_status(&self.qmp, timeouts::DISK_COMMAND).await? == QemuRunState::Paused;
+        let mut stayed_paused = is_paused;
+        while let Some(Ok(event)) = futures::FutureExt::now_or_never(self.events.next()) {
+            stayed_paused &= !matches!(event.name.as_str(), "RESUME" | "BLOCK_IO_ERROR");
+        }
+        // The mark of a guest that was frozen meanwhile stays, and the keeper of its copies resumes it after the thaw.
+        if self.paused_by_us && !self.machine.state.borrow().frozen {
+            if is_paused {
+                self.qmp.execute_raw("cont", json!({}), timeouts::COMMAND).await?;
+            }
+            let _ = std::fs::remove_file(self.machine.channels.directory.join(file::HALTED));
+        }
+        Ok(stayed_paused)
+    }
+}

@@ -1,0 +1,398 @@
+//! Copies to a replica while the guest runs: everything once, and then what the guest has written meanwhile.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use plasmavmc_types::{Disk, ShortName};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use super::replica::{ReplicaEndpoint, ReplicaName, bitmap_name};
+use super::{COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
+use crate::argv::{node_key, top_node};
+use crate::file;
+use crate::qmp::{QmpEvent, QmpEvents};
+
+const MIB: u64 = 1024 * 1024;
+/// The last pass copies this much within milliseconds, and the guest waits for it.
+const FINAL_PASS_BYTES: u64 = MIB;
+/// What one bit of a bitmap stands for.
+const GRANULARITY_BYTES: u64 = 64 * 1024;
+/// QEMU refuses longer writes.
+const MAX_MARK_BYTES: u64 = 1 << 30;
+/// A copy that has not advanced for so long has failed.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Events tell when to look at the jobs. This is for their progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// With a pre-shared key, GnuTLS would choose ChaCha20, which takes twice the processor time of AES.
+const CIPHERS: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM:+CHACHA20-POLY1305";
+/// What every storage program says first, before any encryption.
+const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
+
+/// The sizes and bitmaps of block nodes.
+pub(super) struct BlockNodes(BTreeMap<String, Value>);
+
+impl BlockNodes {
+    pub fn size(&self, node: &str) -> u64 {
+        let size = self.0.get(node).and_then(|node| node.pointer("/image/virtual-size"));
+        size.and_then(Value::as_u64).unwrap_or_default()
+    }
+
+    pub fn file(&self, node: &str) -> Option<&str> {
+        self.0.get(node)?.get("file")?.as_str()
+    }
+
+    /// How many bytes a bitmap marks; `None`: there is no such bitmap.
+    fn dirty_bytes(&self, node: &str, bitmap: &str) -> Option<u64> {
+        let mut bitmaps = self.0.get(node)?.get("dirty-bitmaps")?.as_array()?.iter();
+        bitmaps.find(|found| found["name"] == bitmap)?.get("count")?.as_u64()
+    }
+}
+
+impl Replication {
+    pub(super) async fn nodes(&self) -> Result<BlockNodes, ReplicationError> {
+        let answer = self
+            .qmp
+            .execute_raw("query-named-block-nodes", json!({ "flat": true }), COMMAND_TIMEOUT);
+        let answer = answer.await?;
+        let nodes = answer.as_array().into_iter().flatten();
+        let named = nodes.filter_map(|node| Some((node.get("node-name")?.as_str()?.to_owned(), node.clone())));
+        Ok(BlockNodes(named.collect()))
+    }
+
+    /// Marks from now on what the guest writes, for this copy. The caller knows what it lacks at this moment: nothing,
+    /// if disk and copy were flushed and not written since; what [`Replication::mark_dirty`] adds; or everything, for
+    /// [`Replication::full_sync`]. Until the copy has joined and is flushed, only the caller knows that again.
+    pub async fn track(&self, replica: &str) -> Result<(), ReplicationError> {
+        for disk in &self.disks {
+            self.create_bitmap(disk, &bitmap_name(replica)).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_bitmap(&self, disk: &Disk, name: &str) -> Result<(), ReplicationError> {
+        self.remove_bitmap(disk, name).await?;
+        let bitmap = json!({ "node": top_node(&disk.name), "name": name, "granularity": GRANULARITY_BYTES });
+        self.execute("block-dirty-bitmap-add", bitmap).await?;
+        Ok(())
+    }
+
+    async fn remove_bitmap(&self, disk: &Disk, name: &str) -> Result<(), ReplicationError> {
+        let bitmap = json!({ "node": top_node(&disk.name), "name": name });
+        Ok(ignore_refusal(self.execute("block-dirty-bitmap-remove", bitmap).await)?)
+    }
+
+    /// Writes everything to the disks of all members, and fails if one of them cannot. A replica that has joined counts
+    /// from the first success on.
+    ///
+    /// What is flushed need not be copied again when a replica comes back, so call this regularly.
+    pub async fn flush(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
+        const RECENT: &str = "recent";
+        self.check_members(members).await?;
+        for disk in &self.disks {
+            self.create_bitmap(disk, RECENT).await?;
+        }
+        for disk in &self.disks {
+            self.flush_disk(disk, members).await?;
+        }
+        // A write that has failed may be on one side only.
+        let has_failed = self.status().await? == "io-error";
+        for disk in &self.disks {
+            let node = top_node(&disk.name);
+            for member in members.iter().filter(|_| !has_failed) {
+                let clear = json!({ "node": node, "name": member.bitmap() });
+                let merge = json!({ "node": node, "target": member.bitmap(), "bitmaps": [RECENT] });
+                let actions = json!([
+                    { "type": "block-dirty-bitmap-clear", "data": clear },
+                    { "type": "block-dirty-bitmap-merge", "data": merge },
+                ]);
+                self.execute("transaction", json!({ "actions": actions })).await?;
+                self.remove_bitmap(disk, &member.remaining_bitmap()).await?;
+            }
+            self.remove_bitmap(disk, RECENT).await?;
+        }
+        Ok(())
+    }
+
+    /// Connects to a replica that is tracked.
+    pub async fn attach(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
+        let added = self.try_attach(replica).await;
+        if added.is_err() {
+            // What stays behind has a name that is never used again.
+            let _ = self.detach(std::slice::from_ref(&replica.name)).await;
+        }
+        added
+    }
+
+    async fn try_attach(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
+        replica.key.write(&self.directory, self.user)?;
+        let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.key_id(), "dir": ".", "endpoint": "client", "priority": CIPHERS });
+        self.execute("object-add", key).await?;
+        let nodes = self.nodes().await?;
+        for disk in &self.disks {
+            let name = || disk.name.clone();
+            let tracked = nodes.dirty_bytes(&top_node(&disk.name), &replica.name.bitmap());
+            let address = replica.disks.get(&disk.name);
+            let (Some(_), Some(address)) = (tracked, address) else {
+                return Err(ReplicationError::NotTracked { disk: name() });
+            };
+            // QEMU does nothing else while it connects.
+            probe_nbd(*address, COMMAND_TIMEOUT)
+                .await
+                .map_err(|problem| ReplicationError::Unreachable {
+                    replica: replica.name.clone(),
+                    address: address.to_string(),
+                    problem: problem.to_string(),
+                })?;
+            let options = replica.options(disk, *address);
+            self.qmp.execute_raw("blockdev-add", options, COMMAND_TIMEOUT).await?;
+        }
+        let nodes = self.nodes().await?;
+        for disk in &self.disks {
+            let (node, left) = (top_node(&disk.name), replica.name.remaining_bitmap());
+            self.create_bitmap(disk, &left).await?;
+            let merge = json!({ "node": node, "target": left, "bitmaps": [replica.name.bitmap()] });
+            self.execute("block-dirty-bitmap-merge", merge).await?;
+            let disk_bytes = nodes.size(&top_node(&disk.name));
+            let replica_bytes = nodes.size(&replica.name.node(disk));
+            if disk_bytes != replica_bytes {
+                return Err(ReplicationError::SizeMismatch {
+                    disk: disk.name.clone(),
+                    disk_bytes,
+                    replica_bytes,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives up replicas that are not in the set: ends their copying and their connections.
+    pub async fn detach(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.disconnect(replicas).await?;
+        for name in replicas {
+            // Without a connection they end by themselves. To cancel one that waits for a replica would stop QEMU.
+            let _ = self.await_jobs(name).await;
+            for disk in &self.disks {
+                let node = json!({ "node-name": name.node(disk) });
+                ignore_refusal(self.execute("blockdev-del", node).await)?;
+                self.remove_bitmap(disk, &name.remaining_bitmap()).await?;
+            }
+            ignore_refusal(self.execute("object-del", json!({ "id": name.key_id() })).await)?;
+        }
+        Ok(())
+    }
+
+    /// Copies everything to a replica whose files are new. Space that is free in the disks stays free.
+    pub async fn full_sync(&self, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Result<(), ReplicationError> {
+        for disk in &self.disks {
+            let mut job = job_arguments(disk, to, limit_mb);
+            // Without the images that the disk is a clone of: the replica has them.
+            job["sync"] = "top".into();
+            self.execute("blockdev-mirror", job).await?;
+        }
+        self.await_jobs(to).await
+    }
+
+    /// Copies what the guest has written, until little is left or the guest writes faster. Returns how many bytes are
+    /// left.
+    pub async fn catch_up(&self, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Result<u64, ReplicationError> {
+        let mut left = self.remaining_bytes(to).await?;
+        while left > FINAL_PASS_BYTES {
+            self.sync_pass(to, limit_mb).await?;
+            let now = self.remaining_bytes(to).await?;
+            if now > left / 2 {
+                return Ok(now);
+            }
+            left = now;
+        }
+        Ok(left)
+    }
+
+    pub(super) async fn remaining_bytes(&self, replica: &ReplicaName) -> Result<u64, ReplicationError> {
+        let nodes = self.nodes().await?;
+        let mut sum = 0;
+        for disk in &self.disks {
+            let marked = nodes.dirty_bytes(&top_node(&disk.name), &replica.remaining_bitmap());
+            sum += marked.ok_or_else(|| ReplicationError::NotTracked {
+                disk: disk.name.clone(),
+            })?;
+        }
+        Ok(sum)
+    }
+
+    pub(super) async fn sync_pass(
+        &self,
+        to: &ReplicaName,
+        limit_mb: Option<NonZeroU64>,
+    ) -> Result<(), ReplicationError> {
+        for disk in &self.disks {
+            let mut job = job_arguments(disk, to, limit_mb);
+            job["sync"] = "bitmap".into();
+            job["bitmap"] = to.remaining_bitmap().into();
+            // After a failure, everything stays marked.
+            job["bitmap-mode"] = "on-success".into();
+            self.execute("blockdev-backup", job).await?;
+        }
+        self.await_jobs(to).await
+    }
+
+    /// Waits for the jobs that copy to this replica, and removes them.
+    async fn await_jobs(&self, to: &ReplicaName) -> Result<(), ReplicationError> {
+        let mut events = self.qmp.events();
+        let (mut advanced, mut seen) = (Instant::now(), 0);
+        let mut failure = None;
+        loop {
+            let jobs = self.qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
+            let (mut progress, mut is_running) = (0, false);
+            for disk in &self.disks {
+                let id = to.node(disk);
+                let Some(job) = jobs
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .find(|job| job["id"] == id.as_str())
+                else {
+                    continue;
+                };
+                progress += job["current-progress"].as_u64().unwrap_or_default();
+                match job["status"].as_str() {
+                    Some("concluded") => {
+                        if let Some(problem) = job["error"].as_str() {
+                            let (disk, problem) = (disk.name.clone(), problem.to_owned());
+                            failure = Some(ReplicationError::SyncFailed { disk, problem });
+                        }
+                        self.execute("job-dismiss", json!({ "id": id })).await?;
+                        continue;
+                    }
+                    // A first copy is complete, and would go on copying what the guest writes.
+                    Some("ready") => ignore_refusal(self.execute("block-job-cancel", json!({ "device": id })).await)?,
+                    _ => {}
+                }
+                is_running = true;
+            }
+            if !is_running {
+                return failure.map_or(Ok(()), Err);
+            }
+            if progress != seen {
+                (advanced, seen) = (Instant::now(), progress);
+            } else if advanced.elapsed() > STALL_TIMEOUT {
+                return Err(ReplicationError::Stalled { replica: to.clone() });
+            }
+            wait_for_job_event(&mut events).await;
+        }
+    }
+
+    /// Marks parts of a disk as different from the copy. Once it is attached, they are copied.
+    pub async fn mark_dirty(
+        &self,
+        replica: &str,
+        disk: &ShortName,
+        ranges: &[Range<u64>],
+    ) -> Result<(), ReplicationError> {
+        let (top, node, bitmap) = (top_node(disk), format!("mark-{}", node_key(disk)), "parts");
+        let size = self.nodes().await?.size(&top);
+        // An earlier call may have been interrupted.
+        ignore_refusal(self.execute("blockdev-del", json!({ "node-name": node })).await)?;
+        // QEMU has no command that sets bits, but it can merge the bitmap of a node that nobody reads.
+        let empty = json!({ "driver": "null-co", "node-name": node, "size": size });
+        self.execute("blockdev-add", empty).await?;
+        let marked = async {
+            let new = json!({ "node": node, "name": bitmap, "granularity": GRANULARITY_BYTES });
+            self.execute("block-dirty-bitmap-add", new).await?;
+            for range in ranges {
+                for start in range.clone().step_by(MAX_MARK_BYTES as usize) {
+                    let length = (range.end - start).min(MAX_MARK_BYTES);
+                    let line = format!("qemu-io {node} \"write -q -z {start} {length}\"");
+                    self.execute("human-monitor-command", json!({ "command-line": line }))
+                        .await?;
+                }
+            }
+            let expected: u64 = ranges.iter().map(|range| range.end - range.start).sum();
+            if self.nodes().await?.dirty_bytes(&node, bitmap).unwrap_or_default() < expected {
+                let (disk, problem) = (
+                    disk.clone(),
+                    "QEMU did not mark the differing blocks as dirty".to_owned(),
+                );
+                return Err(ReplicationError::SyncFailed { disk, problem });
+            }
+            let from = json!([{ "node": node, "name": bitmap }]);
+            let merge = json!({ "node": top, "target": bitmap_name(replica), "bitmaps": from });
+            self.execute("block-dirty-bitmap-merge", merge).await?;
+            Ok(())
+        };
+        let marked = marked.await;
+        self.execute("blockdev-del", json!({ "node-name": node })).await?;
+        marked
+    }
+
+    /// Offers the content of the disks, each under its name, to compare it with that of a copy: see
+    /// [`Replication::export_socket`]. Every change of the members ends it.
+    pub async fn start_export(&self) -> Result<(), ReplicationError> {
+        self.stop_export().await?;
+        let address = json!({ "type": "unix", "data": { "path": file::CONTENT_SOCKET } });
+        self.execute("nbd-server-start", json!({ "addr": address })).await?;
+        for disk in &self.disks {
+            let top = top_node(&disk.name);
+            let export = json!({ "type": "nbd", "id": top, "node-name": top, "name": disk.name });
+            self.execute("block-export-add", export).await?;
+        }
+        Ok(())
+    }
+
+    /// Where the content is offered, with the protocol of network block devices.
+    pub fn export_socket(&self) -> PathBuf {
+        self.directory.join(file::CONTENT_SOCKET)
+    }
+
+    pub async fn stop_export(&self) -> Result<(), ReplicationError> {
+        Ok(ignore_refusal(self.execute("nbd-server-stop", json!({})).await)?)
+    }
+}
+
+fn job_arguments(disk: &Disk, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Value {
+    let node = to.node(disk);
+    json!({
+        "job-id": node,
+        "device": top_node(&disk.name),
+        "target": node,
+        "speed": limit_mb.map_or(0, NonZeroU64::get) * MIB,
+        // So that its error is not lost if an event is.
+        "auto-dismiss": false,
+    })
+}
+
+/// Waits until a job may have ended, and not for long.
+async fn wait_for_job_event(events: &mut QmpEvents) {
+    let is_job_event = |event: &QmpEvent| {
+        let status = event.data.get("status").and_then(Value::as_str);
+        event.name == "JOB_STATUS_CHANGE" && matches!(status, Some("ready" | "concluded"))
+    };
+    let job_event = async {
+        while let Ok(event) = events.next().await {
+            if is_job_event(&event) {
+                break;
+            }
+        }
+    };
+    let _ = timeout(POLL_INTERVAL, job_event).await;
+}
+
+pub(super) async fn probe_nbd(address: SocketAddr, time_limit: Duration) -> std::io::Result<()> {
+    let greet = async {
+        let mut magic = [0; NBD_MAGIC.len()];
+        TcpStream::connect(address).await?.read_exact(&mut magic).await?;
+        match magic == *NBD_MAGIC {
+            true => Ok(()),
+            false => Err(std::io::Error::other("the peer is not an NBD server")),
+        }
+    };
+    timeout(time_limit, greet)
+        .await
+        .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
+}

@@ -1,0 +1,257 @@
+//! Names and DHCP for guests of private networks: one dnsmasq for each network, at the address of its gateway.
+//!
+//! dnsmasq makes itself a daemon and goes on while the server does not run, as VMs do. A restarted server finds it by
+//! its pid file and keeps it, unless its configuration has changed.
+//!
+//! Must never happen: a process that is not ours gets a signal.
+
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use plasmavmc_types::PrivateNetwork;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use tokio::fs;
+
+use crate::program::DNSMASQ;
+use crate::{DesiredNetworks, NetError, PrivateNet};
+
+/// dnsmasq ends within milliseconds.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The domain of a network is `NETWORK.internal`.
+const DOMAIN: &str = "internal";
+
+/// Each network has a directory with the name of its bridge.
+fn directory_of(state: &Path, network: &PrivateNetwork) -> PathBuf {
+    state.join(network.bridge().as_str())
+}
+
+/// What dnsmasq reads when it starts.
+fn configuration(PrivateNet { name, network, .. }: &PrivateNet, mtu: u32, directory: &Path) -> String {
+    let (bridge, gateway, directory) = (network.bridge(), network.gateway(), directory.display());
+    let (subnet, netmask) = (network.subnet.network(), network.subnet.netmask());
+    // A guest that gets no router here uses that of its other networks. Without a way out, names of the world are of no
+    // use, and asking for them would be a way out.
+    let (router, upstream) = if network.internet {
+        (format!(",{gateway}"), "")
+    } else {
+        (String::new(), "no-resolv\n")
+    };
+    format!(
+        "\
+interface={bridge}
+bind-dynamic
+except-interface=lo
+no-hosts
+{upstream}domain={name}.{DOMAIN}
+local=/{name}.{DOMAIN}/
+expand-hosts
+addn-hosts={directory}/names
+dhcp-hostsfile={directory}/guests
+dhcp-range={subnet},static,{netmask},1h
+dhcp-option=option:router{router}
+dhcp-option=option:dns-server,{gateway}
+dhcp-option=option:mtu,{mtu}
+dhcp-authoritative
+leasefile-ro
+pid-file={directory}/pid
+"
+    )
+}
+
+/// The file `names`: all VMs of the network, on any host.
+fn hosts_file(network: &PrivateNet) -> String {
+    let lines = network
+        .names
+        .iter()
+        .map(|(address, name)| format!("{address} {name}\n"));
+    lines.collect()
+}
+
+/// The file `guests`: the cards on this host, which get their addresses here.
+fn dhcp_hosts_file(desired: &DesiredNetworks, network: &PrivateNetwork) -> String {
+    let lines = desired.guests.iter().filter_map(|guest| match guest.address {
+        Some((number, address)) if number == network.number => {
+            Some(format!("{},{address},{}\n", guest.mac, guest.name))
+        }
+        _ => None,
+    });
+    lines.collect()
+}
+
+/// Makes dnsmasq serve a network. `is_first_apply`: an earlier server may have ended after it wrote a file and before it told
+/// dnsmasq.
+pub async fn serve(
+    state: &Path,
+    desired: &DesiredNetworks,
+    network: &PrivateNet,
+    mtu: u32,
+    is_first: bool,
+) -> Result<(), NetError> {
+    let directory = directory_of(state, &network.network);
+    fs::create_dir_all(&directory)
+        .await
+        .map_err(NetError::file("create", &directory))?;
+    let mut process = find_process(&directory).await;
+    let (path, text) = (directory.join("conf"), configuration(network, mtu, &directory));
+    // The old process ends before the file changes. So the file always describes the process that runs.
+    if !has_content(&path, &text).await {
+        if let Some(old) = process.take() {
+            terminate(old).await?;
+        }
+        fs::write(&path, text).await.map_err(NetError::file("write", &path))?;
+    }
+    let mut needs_reload = is_first;
+    for (file, text) in [
+        ("names", hosts_file(network)),
+        ("guests", dhcp_hosts_file(desired, &network.network)),
+    ] {
+        let path = directory.join(file);
+        if !has_content(&path, &text).await {
+            fs::write(&path, text).await.map_err(NetError::file("write", &path))?;
+            needs_reload = true;
+        }
+    }
+    match process {
+        None => DNSMASQ.run(&[&conf_argument(&directory)], "").await.map(drop),
+        Some(process) if needs_reload => {
+            let sent = pidfd_send_signal(&process, Signal::HUP);
+            sent.map_err(|errno| NetError::file("signal dnsmasq to reload", &directory)(errno.into()))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// Ends dnsmasq for all networks that this host does not need any more, and removes their files.
+pub async fn stop_unused(state: &Path, desired: &DesiredNetworks) -> Result<(), NetError> {
+    let mut entries = fs::read_dir(state).await.map_err(NetError::file("read", state))?;
+    while let Some(entry) = entries.next_entry().await.map_err(NetError::file("read", state))? {
+        let directory = entry.path();
+        let is_desired = desired
+            .private_networks
+            .iter()
+            .any(|other| directory_of(state, &other.network) == directory);
+        if is_desired || !entry.file_name().to_string_lossy().starts_with("pn") {
+            continue;
+        }
+        if let Some(process) = find_process(&directory).await {
+            terminate(process).await?;
+        }
+        fs::remove_dir_all(&directory)
+            .await
+            .map_err(NetError::file("remove", &directory))?;
+    }
+    Ok(())
+}
+
+async fn has_content(path: &Path, text: &str) -> bool {
+    fs::read_to_string(path).await.is_ok_and(|found| found == text)
+}
+
+/// The argument with which dnsmasq is started, and recognised later.
+fn conf_argument(directory: &Path) -> String {
+    format!("--conf-file={}/conf", directory.display())
+}
+
+/// The dnsmasq of a network, if it runs.
+async fn find_process(directory: &Path) -> Option<OwnedFd> {
+    let pid: u32 = fs::read_to_string(directory.join("pid"))
+        .await
+        .ok()?
+        .trim()
+        .parse()
+        .ok()?;
+    let process = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+    // The id may belong to another process by now. If it changes hands after this line, the descriptor is useless.
+    let command = fs::read(format!("/proc/{pid}/cmdline")).await.ok()?;
+    let own = conf_argument(directory);
+    let mut arguments = command.split(|byte| *byte == 0);
+    arguments.any(|argument| argument == own.as_bytes()).then_some(process)
+}
+
+/// Ends a process and waits until it has released its sockets.
+async fn terminate(process: OwnedFd) -> Result<(), NetError> {
+    let ending = tokio::task::spawn_blocking(move || {
+        pidfd_send_signal(&process, Signal::TERM)?;
+        let deadline = Timespec {
+            tv_sec: EXIT_TIMEOUT.as_secs().cast_signed(),
+            tv_nsec: 0,
+        };
+        retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&deadline)))
+    });
+    let source: std::io::Error = match ending.await {
+        Ok(Ok(1..) | Err(Errno::SRCH)) => return Ok(()),
+        Ok(Ok(0)) => {
+            return Err(NetError::TimedOut {
+                program: DNSMASQ.name,
+                deadline: EXIT_TIMEOUT,
+            });
+        }
+        Ok(Err(errno)) => errno.into(),
+        Err(panic) => panic.into(),
+    };
+    Err(NetError::Io {
+        what: "stop dnsmasq".to_owned(),
+        source,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::sample;
+
+    const BLUE: &str = "\
+interface=pn7
+bind-dynamic
+except-interface=lo
+no-hosts
+domain=blue.internal
+local=/blue.internal/
+expand-hosts
+addn-hosts=/state/pn7/names
+dhcp-hostsfile=/state/pn7/guests
+dhcp-range=10.90.7.0,static,255.255.255.0,1h
+dhcp-option=option:router,10.90.7.1
+dhcp-option=option:dns-server,10.90.7.1
+dhcp-option=option:mtu,1450
+dhcp-authoritative
+leasefile-ro
+pid-file=/state/pn7/pid
+";
+
+    #[test]
+    fn the_files_of_a_network_are_these() {
+        let desired = sample();
+        let blue = &desired.private_networks[0];
+        let directory = directory_of(Path::new("/state"), &blue.network);
+        assert_eq!(configuration(blue, 1450, &directory), BLUE);
+        assert_eq!(hosts_file(blue), "10.90.7.10 web\n10.90.7.11 db\n");
+        assert_eq!(
+            dhcp_hosts_file(&desired, &blue.network),
+            "52:54:00:00:00:10,10.90.7.10,web\n"
+        );
+    }
+
+    #[test]
+    fn a_network_without_a_way_out_offers_no_router_and_no_names_of_the_world() {
+        let desired = sample();
+        let vault = configuration(&desired.private_networks[1], 1450, Path::new("/state/pn8"));
+        assert!(
+            vault.contains("\ndhcp-option=option:router\n") && vault.contains("\nno-resolv\n"),
+            "{vault}"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_process_that_only_has_the_id_is_not_taken_for_dnsmasq() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = std::process::id().to_string();
+        for pid in [own.as_str(), "0", "-1", "x"] {
+            std::fs::write(directory.path().join("pid"), pid).unwrap();
+            assert!(find_process(directory.path()).await.is_none(), "{pid}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Connects VMs directly to a network card of this host, without a bridge.
+//!
+//! ```text
+//!   guest's card --- QEMU --- descriptor (one per queue) --- macvtap --- network card of the host --- switch
+//! ```
+//! The kernel keeps a macvtap until somebody removes it. So each one is alone in a network namespace that only its
+//! descriptors refer to: when its QEMU has ended, however it ended, the kernel removes the namespace with everything in
+//! it. It also hides the link from programs that configure every new link of a host.
+//!
+//! Must never happen: a guest sends with the MAC address of another machine; a thread of the server's runtime is in
+//! another namespace.
+
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sched::{CloneFlags, setns, unshare};
+use plasmavmc_types::{AllowedPorts, InterfaceName, MacAddress};
+use rustix::fs::{Mode, OFlags};
+use tokio::runtime;
+use tokio::time::{Instant, sleep};
+
+use crate::NetError;
+use crate::limits::limit_rule;
+use crate::ports;
+use crate::program::{IP, NFT};
+
+const NAMESPACE: &str = "/proc/thread-self/ns/net";
+const IPV6_OFF: &str = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
+/// The kernel removes the link of a QEMU that has ended within some 30 ms.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const ADDRESS_IN_USE: &str = "Address already in use";
+
+/// A network card of a VM, and the card of this host that it is connected to.
+#[derive(Debug, Clone)]
+pub struct Macvtap {
+    pub card: InterfaceName,
+    /// The name of the link between them.
+    pub tap: String,
+    pub mac: MacAddress,
+    pub queues: u16,
+    /// The most MiB per second in each direction.
+    pub bandwidth_mb: Option<NonZeroU64>,
+    /// The only ports at which the guest accepts connections. `None`: all.
+    pub ports: Option<AllowedPorts>,
+}
+
+impl Macvtap {
+    /// Makes the link, and returns one descriptor per queue for QEMU. The link exists as long as one of them is open.
+    pub async fn open(self) -> Result<Vec<OwnedFd>, NetError> {
+        let opening = tokio::task::spawn_blocking(move || {
+            std::thread::scope(|scope| {
+                let thread = scope.spawn(|| self.open_on_this_thread());
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+        });
+        opening.await.unwrap_or_else(|stopped| Err(io_error(stopped.into())))
+    }
+
+    /// Changes the network namespace of the calling thread.
+    fn open_on_this_thread(&self) -> Result<Vec<OwnedFd>, NetError> {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(io_error)?.block_on(self.connect())
+    }
+
+    async fn connect(&self) -> Result<Vec<OwnedFd>, NetError> {
+        let host = namespace()?;
+        unshare(CloneFlags::CLONE_NEWNET).map_err(namespace_error)?;
+        let own = namespace()?;
+        // The kernel would look for routers with the guest's address. Without IPv6, there is no such file.
+        let _ = std::fs::write(IPV6_OFF, "1");
+        let Self { card, tap, mac, .. } = self;
+        let index = unique_ifindex(&own)?;
+        let netns_path = format!("/proc/{}/fd/{}", std::process::id(), own.as_raw_fd());
+        let link = format!(
+            "link add link {card} name {tap} index {index} address {mac} netns {netns_path} type macvtap mode bridge\n"
+        );
+        // The name of the card is known only in the host's namespace.
+        enter(&host)?;
+        IP.run(&["-batch", "-"], &link).await?;
+        enter(&own)?;
+        NFT.run(&["-f", "-"], &self.rules()).await?;
+        self.bring_up().await?;
+        let device = format!("/dev/tap{index}");
+        (0..self.queues).map(|_| open(Path::new(&device))).collect()
+    }
+
+    /// A host's card accepts each address only once. The address of a VM that was just stopped is free after a moment.
+    async fn bring_up(&self) -> Result<(), NetError> {
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
+        loop {
+            match IP.run(&["link", "set", "dev", &self.tap, "up"], "").await {
+                Err(NetError::Failed { message, .. }) if message.contains(ADDRESS_IN_USE) => {}
+                done => return done.map(drop),
+            }
+            if Instant::now() >= deadline {
+                return Err(NetError::AddressInUse { mac: self.mac });
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The guest may send only with its own address. The limit comes first, because it counts all packets.
+    fn rules(&self) -> String {
+        let Self { tap, mac, .. } = self;
+        let limit = self
+            .bandwidth_mb
+            .map(|bandwidth_mb| format!("        {}\n", limit_rule(bandwidth_mb)));
+        let limit = limit.unwrap_or_default();
+        let ports = self
+            .ports
+            .as_ref()
+            .map(|ports| ports::rules("", ports))
+            .unwrap_or_default();
+        format!(
+            "table netdev plasmavmc {{
+    chain from_guest {{
+        type filter hook egress device \"{tap}\" priority filter; policy accept;
+        ether saddr != {mac} counter drop
+{limit}    }}
+    chain to_guest {{
+        type filter hook ingress device \"{tap}\" priority filter; policy accept;
+{limit}{ports}    }}
+}}
+"
+        )
+    }
+}
+
+/// The network namespace of the calling thread.
+fn namespace() -> Result<File, NetError> {
+    File::open(NAMESPACE).map_err(NetError::file("open", Path::new(NAMESPACE)))
+}
+
+fn enter(namespace: &File) -> Result<(), NetError> {
+    setns(namespace, CloneFlags::CLONE_NEWNET).map_err(namespace_error)
+}
+
+/// An index for the link in this namespace. The name of its device contains the index, so no other link on this machine
+/// may have the same. The numbers of namespaces differ, and the high bit avoids the indices of other links.
+fn unique_ifindex(namespace: &File) -> Result<u64, NetError> {
+    const HIGH: u64 = 1 << 30;
+    let number = namespace.metadata().map_err(io_error)?.ino();
+    Ok(HIGH | (number % HIGH))
+}
+
+fn open(device: &Path) -> Result<OwnedFd, NetError> {
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    let opened = rustix::fs::open(device, flags, Mode::empty());
+    opened.map_err(|errno| NetError::file("open", device)(errno.into()))
+}
+
+fn namespace_error(errno: Errno) -> NetError {
+    match errno {
+        Errno::EPERM => NetError::NotPermitted {
+            what: "create a network namespace".to_owned(),
+            capability: "CAP_SYS_ADMIN",
+        },
+        _ => io_error(errno.into()),
+    }
+}
+
+fn io_error(source: io::Error) -> NetError {
+    NetError::Io {
+        what: "connect a VM to a network card".to_owned(),
+        source,
+    }
+}

@@ -1,0 +1,396 @@
+//! Runs the programs that write replicas, and finds those of an earlier server.
+//!
+//! The program gets its listening socket as its standard input: we can set its options, and the program needs no other
+//! network. The socket of its monitor is its standard output.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use plasmavmc_kvm::argv::{VmResources, disk_node};
+use plasmavmc_kvm::guard_client::ProcessHandle;
+use plasmavmc_kvm::images::{VerifiedDisk, layers};
+use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::qmp;
+use plasmavmc_kvm::qmp::{ConnectError, Qmp};
+use plasmavmc_kvm::replicas::ReplicaName;
+use plasmavmc_types::Disk;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::process::Child;
+use tokio::time::{Instant, timeout};
+
+use super::ReplicaError;
+use super::stall::is_busy;
+use crate::import::read_stderr;
+use crate::nbd::NbdClient;
+use crate::sandbox::sandboxed_command;
+
+const PROGRAM: &str = "qemu-storage-daemon";
+pub(super) const LOCAL_EXPORT_NAME: &str = "content";
+/// On a busy host.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a program that was asked to end may be idle.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it may wait for its disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The kernel ends a process at once, unless its storage hangs.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// One for QEMU, and one for each look whether the program answers. Strangers count too, before they have shown a key: a
+/// port scanner must not make a replica look silent.
+const MAX_CONNECTIONS: u32 = 256;
+
+/// How the programs run on this host.
+#[derive(Debug, Clone)]
+pub struct StorageDaemon {
+    pub program: PathBuf,
+    /// The user and group of the files of disks; `None`: those of this process.
+    pub user: Option<(u32, u32)>,
+}
+
+impl Default for StorageDaemon {
+    fn default() -> Self {
+        Self {
+            program: PROGRAM.into(),
+            user: None,
+        }
+    }
+}
+
+/// What to open, and for whom.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplicaExportParams<'a> {
+    pub disk: &'a Disk,
+    pub placed: &'a VmResources,
+    pub name: &'a ReplicaName,
+    /// Port 0: any that is free.
+    pub address: SocketAddr,
+    /// The directory with the [`plasmavmc_kvm::replicas::ReplicaKey`]. Only a QEMU that has the key can connect.
+    pub keys: &'a Path,
+}
+
+/// A replica that a program has open.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaExport {
+    pub path: PathBuf,
+    /// See [`ReplicaName::export_name`].
+    pub export: String,
+    pub pid: i32,
+}
+
+/// Where a program listens.
+struct DaemonSockets {
+    nbd: OwnedFd,
+    monitor: Option<OwnedFd>,
+}
+
+/// A disk that a program has open for this process. The program ends with this value, or with this process.
+#[derive(Debug)]
+pub struct LocalExport {
+    child: Child,
+    directory: TempDir,
+    pub(crate) nbd: NbdClient,
+}
+
+impl LocalExport {
+    pub(super) fn socket(&self) -> PathBuf {
+        self.directory.path().join(LOCAL_EXPORT_NAME)
+    }
+
+    pub async fn monitor(&self, disk: &Disk) -> Result<Qmp, ConnectError> {
+        monitor(self.directory.path(), disk).await
+    }
+
+    /// Returns once the files are closed.
+    pub async fn stop(mut self) {
+        let _ = timeout(KILL_TIMEOUT, self.child.kill()).await;
+    }
+}
+
+impl StorageDaemon {
+    /// Ends older programs of the same file, and opens it for the VM's host. Returns where.
+    pub async fn open(&self, params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
+        let ReplicaExportParams {
+            disk,
+            placed,
+            name,
+            address,
+            keys,
+        } = params;
+        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
+        close(path).await?;
+        let (socket, address) = listen(address).map_err(ReplicaError::io("listen for the replica", path))?;
+        let export = json!({
+            "type": "nbd",
+            "id": "replica",
+            "node-name": disk_node(&disk.name),
+            "name": name.export_name(&disk.name),
+            "writable": true,
+        });
+        // Without it the replica works as well, but gets no snapshots.
+        let monitor = listen_in(keys, &monitor_name(disk)).ok();
+        let sockets = DaemonSockets { nbd: socket, monitor };
+        let mut child = self.start(disk, placed, sockets, &export, Some(keys)).await?;
+        let greeted = timeout(START_TIMEOUT, wait_for_greeting(address));
+        let problem = tokio::select! {
+            greeted = greeted => match greeted {
+                Ok(Ok(())) => return Ok(address),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("no response within {} s", START_TIMEOUT.as_secs()),
+            },
+            status = child.wait() => status.map_or_else(|error| error.to_string(), |status| status.to_string()),
+        };
+        Err(start_error(&mut child, path, problem).await)
+    }
+
+    /// Opens a disk for this process alone. `is_backup_running`: through [`LocalExport::nbd`].
+    pub async fn serve(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        is_written: bool,
+    ) -> Result<LocalExport, ReplicaError> {
+        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
+        let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
+        // Nobody else can enter it.
+        let directory = tempfile::tempdir().map_err(unreachable)?;
+        let sockets = DaemonSockets {
+            nbd: listen_in(directory.path(), LOCAL_EXPORT_NAME).map_err(unreachable)?,
+            monitor: Some(listen_in(directory.path(), &monitor_name(disk)).map_err(unreachable)?),
+        };
+        let node = disk_node(&disk.name);
+        let export = json!({ "type": "nbd", "id": LOCAL_EXPORT_NAME, "node-name": node, "name": LOCAL_EXPORT_NAME, "writable": is_written });
+        let mut child = self.start(disk, placed, sockets, &export, None).await?;
+        let opened = async {
+            NbdClient::open(
+                UnixStream::connect(directory.path().join(LOCAL_EXPORT_NAME)).await?,
+                LOCAL_EXPORT_NAME,
+            )
+            .await
+        };
+        match opened.await {
+            Ok(nbd) => Ok(LocalExport { child, directory, nbd }),
+            Err(error) => Err(start_error(&mut child, path, error.to_string()).await),
+        }
+    }
+
+    /// Starts the program. It is ready some milliseconds later.
+    async fn start(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        sockets: DaemonSockets,
+        export: &Value,
+        keys: Option<&Path>,
+    ) -> Result<Child, ReplicaError> {
+        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
+        let nodes = VerifiedDisk::check(disk, placed).await?.block_nodes()?;
+        // One that serves this server cannot be found by the next, and its locks would keep the VM from starting.
+        let is_ours = keys.is_none();
+        let mut command = sandboxed_command(
+            if is_ours { Path::new("setpriv") } else { &self.program },
+            self.user,
+            &[],
+        )
+        .await;
+        if is_ours {
+            command.args(["--pdeathsig=KILL", "--"]).arg(&self.program);
+        }
+        if sockets.monitor.is_some() {
+            command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
+            command.args(["--monitor", "chardev=monitor"]);
+        }
+        for mut node in nodes {
+            // QEMU sends the free space of a disk as zeros if the disk has a replica already.
+            if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
+                node["detect-zeroes"] = "unmap".into();
+            }
+            command.arg("--blockdev").arg(node.to_string());
+        }
+        let mut server = json!({ "addr": { "type": "fd", "str": "0" }, "max-connections": MAX_CONNECTIONS });
+        if let Some(keys) = keys {
+            let key = json!({ "qom-type": "tls-creds-psk", "id": "key", "dir": keys, "endpoint": "server" });
+            command.arg("--object").arg(key.to_string());
+            server["tls-creds"] = "key".into();
+        }
+        command.arg("--nbd-server").arg(server.to_string());
+        command.arg("--export").arg(export.to_string());
+        command
+            // So that people and scripts see which pool it belongs to.
+            .current_dir(path.parent().unwrap_or(path))
+            .stdin(sockets.nbd)
+            .stdout(sockets.monitor.map_or_else(Stdio::null, Stdio::from))
+            .stderr(Stdio::piped())
+            // A signal from this server's terminal is not for it.
+            .process_group(0)
+            .kill_on_drop(is_ours);
+        command
+            .launch()
+            .await
+            .map_err(ReplicaError::io("start the storage daemon for", path))
+    }
+}
+
+/// Listens at a socket in a directory, however long the path of that is.
+fn listen_in(directory: &Path, name: &str) -> io::Result<OwnedFd> {
+    let opened = std::fs::File::open(directory)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", opened.as_raw_fd()));
+    layers::remove(&path)?;
+    Ok(std::os::unix::net::UnixListener::bind(path)?.into())
+}
+
+fn monitor_name(disk: &Disk) -> String {
+    format!("{}.sock", disk.name)
+}
+
+/// Connects to the monitor of the program that has a replica open. `keys` is the directory of [`ReplicaExportParams::keys`].
+pub async fn monitor(keys: &Path, disk: &Disk) -> Result<Qmp, ConnectError> {
+    Ok(qmp::connect(&keys.join(monitor_name(disk)), START_TIMEOUT).await?.qmp)
+}
+
+/// QEMU 7.2 does not set `TCP_NODELAY` for its connections, which makes them ten times slower. They inherit it.
+fn listen(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4(),
+        SocketAddr::V6(_) => TcpSocket::new_v6(),
+    }?;
+    socket.set_reuseaddr(true)?;
+    socket.set_nodelay(true)?;
+    socket.bind(address)?;
+    let listener = socket.listen(MAX_CONNECTIONS)?.into_std()?;
+    listener.set_nonblocking(false)?;
+    let address = listener.local_addr()?;
+    Ok((listener.into(), address))
+}
+
+/// The program greets when it has opened the disk.
+async fn wait_for_greeting(address: SocketAddr) -> io::Result<()> {
+    TcpStream::connect(address).await?.read_u64().await.map(drop)
+}
+
+async fn start_error(child: &mut Child, path: &Path, problem: String) -> ReplicaError {
+    let _ = child.start_kill();
+    let stderr = timeout(START_TIMEOUT, read_stderr(child.stderr.take())).await;
+    let stderr = stderr.ok().and_then(Result::ok).filter(|stderr| !stderr.is_empty());
+    ReplicaError::NotStarted {
+        path: path.to_owned(),
+        stderr: stderr.unwrap_or(problem),
+    }
+}
+
+/// Ends every program that has this file open as a replica, whichever server has started it.
+pub async fn close(path: &Path) -> Result<(), ReplicaError> {
+    let found = find_daemons().map_err(ReplicaError::io("list the processes using", path))?;
+    for (opened, lifeline) in found.into_iter().filter(|(opened, _)| opened.path == path) {
+        let pid = opened.pid;
+        let failed = |source| ReplicaError::io("stop the process using", path)(source);
+        // It writes what it has cached first, so that not even writes without a flush are lost.
+        lifeline.terminate().map_err(failed)?;
+        lifeline.resume().map_err(failed)?;
+        if wait_for_exit(pid, &lifeline).await {
+            continue;
+        }
+        lifeline.kill().map_err(failed)?;
+        if timeout(KILL_TIMEOUT, lifeline.wait_for_exit()).await.is_err() {
+            return Err(ReplicaError::KillTimedOut {
+                path: path.to_owned(),
+                pid,
+                waited: KILL_TIMEOUT,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Waits as long as the program works on its end: its tables may be in its memory only.
+async fn wait_for_exit(pid: i32, lifeline: &ProcessHandle) -> bool {
+    let began = Instant::now();
+    let mut busy_at = began;
+    while busy_at.elapsed() < TERMINATE_TIMEOUT && began.elapsed() < FLUSH_TIMEOUT {
+        if timeout(POLL_INTERVAL, lifeline.wait_for_exit()).await.is_ok() {
+            return true;
+        }
+        if is_busy(pid) {
+            busy_at = Instant::now();
+        }
+    }
+    false
+}
+
+/// All replicas that are open on this host.
+pub fn list_exports() -> io::Result<Vec<ReplicaExport>> {
+    Ok(find_daemons()?.into_iter().map(|(opened, _)| opened).collect())
+}
+
+pub(super) fn find_daemons() -> io::Result<Vec<(ReplicaExport, ProcessHandle)>> {
+    let entries = std::fs::read_dir("/proc")?.flatten();
+    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let mut found = Vec::new();
+    for pid in pids {
+        let is_ours = |pid: Pid| {
+            let line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).ok()?;
+            parse_cmdline(&line)
+        };
+        if is_ours(pid).is_none() {
+            continue;
+        }
+        // Its number may belong to another process by now.
+        let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else {
+            continue;
+        };
+        if let Some((path, export)) = is_ours(pid) {
+            let pid = pid.as_raw_pid();
+            found.push((ReplicaExport { path, export, pid }, ProcessHandle::new(pidfd)?));
+        }
+    }
+    Ok(found)
+}
+
+/// The file that a program of ours writes, and the name under which it offers it.
+fn parse_cmdline(line: &[u8]) -> Option<(PathBuf, String)> {
+    let arguments: Vec<&str> = line
+        .split(|byte| *byte == 0)
+        .map(|text| str::from_utf8(text).unwrap_or(""))
+        .collect();
+    arguments.iter().find(|argument| argument.ends_with(PROGRAM))?;
+    let values = |option: &str| -> Vec<Value> {
+        let pairs = arguments.windows(2).filter(|pair| pair[0] == option);
+        pairs.filter_map(|pair| serde_json::from_str(pair[1]).ok()).collect()
+    };
+    let export = values("--export")
+        .into_iter()
+        .find(|export| export["writable"] == true)?;
+    // Its sealed layers come before it.
+    let mut nodes = values("--blockdev").into_iter().rev();
+    let file = nodes.find(|node| node["filename"].is_string() && node["read-only"] == false)?;
+    Some((file["filename"].as_str()?.into(), export["name"].as_str()?.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_is_known_by_the_one_file_that_it_writes() {
+        let base = r#"{"driver":"file","filename":"/pool/base","node-name":"backfile1-a","read-only":true}"#;
+        let file = r#"{"driver":"file","filename":"/pool/a \"b\"","node-name":"file-a","read-only":false}"#;
+        let check = |program: &str, export: &str, expected: Option<&str>| {
+            let line = [program, "--blockdev", base, "--blockdev", file, "--export", export, ""].join("\0");
+            let found = parse_cmdline(line.as_bytes());
+            let expected = expected.map(|name| (PathBuf::from("/pool/a \"b\""), name.to_owned()));
+            assert_eq!(found, expected, "{line}");
+        };
+        let writes = r#"{"name":"b.7.boot/a","writable":true}"#;
+        check("/usr/bin/qemu-storage-daemon", writes, Some("b.7.boot/a"));
+        check("choom\0--\0qemu-storage-daemon", writes, Some("b.7.boot/a"));
+        check("qemu-storage-daemon", r#"{"name":"a"}"#, None);
+        check("cat", writes, None);
+    }
+}

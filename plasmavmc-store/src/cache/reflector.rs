@@ -1,0 +1,193 @@
+//! The task that owns the view.
+//!
+//! Any listing may be stale, the first one too: the watch delivers what it lacks, since it begins right after the
+//! listing's revision. Only a listing that is older than the view is repeated as a linearizable read.
+//!
+//! In parallel, one linearizable read is repeated until it succeeds. It determines from when on this process listens;
+//! see `flow`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use chainfire::kv;
+use chainfire::kv::{Consistency, EventKind, Kv, KvError, RangeQuery, Revision, WatchBatch};
+use futures::StreamExt;
+use plasmavmc_core::stored::Key;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::state::{CacheState, KeyUpdate};
+use super::{CacheChange, CacheInner, CacheSyncState};
+use crate::{KEY_PREFIX, kv_key};
+
+/// How long to wait for one page, or for the beginning of a watch.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a failure. It doubles with each failure, and a batch resets it.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The pause between attempts of the read that begins listening: without a leader it is not answered.
+const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why the cache stopped following the store.
+#[derive(Debug, thiserror::Error)]
+enum SyncError {
+    #[error("{0}")]
+    Kv(#[from] KvError),
+    #[error("the store did not respond within {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the store ended the watch")]
+    WatchEnded,
+}
+
+pub(super) struct Reflector {
+    pub kv: Arc<dyn Kv>,
+    pub shared: Arc<CacheInner>,
+    pub revision: watch::Sender<Revision>,
+    pub sync_state: watch::Sender<CacheSyncState>,
+}
+
+impl Reflector {
+    pub async fn run(self, stop: CancellationToken) {
+        tokio::join!(self.sync_loop(&stop), stop.run_until_cancelled(self.start_listening()),);
+        self.shared.changes.lock().take();
+    }
+
+    async fn sync_loop(&self, stop: &CancellationToken) {
+        let mut backoff = INITIAL_BACKOFF;
+        while !stop.is_cancelled() {
+            let Some(error) = stop.run_until_cancelled(self.list_and_watch(&mut backoff)).await else {
+                break;
+            };
+            self.set_watching(false);
+            // A request to list again is no failure, and a store that is unavailable need not be reported every second.
+            tracing::debug!(reason = %error, pause_ms = backoff.as_millis(), "reloading the cache from the store");
+            stop.run_until_cancelled(tokio::time::sleep(backoff)).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+
+    /// Notes, once, that the view shows everything that is older than this process.
+    async fn start_listening(&self) {
+        let since = loop {
+            let request = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
+            if let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, request).await {
+                break answer.revision;
+            }
+            tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
+        };
+        let (mut sync_state, mut revision) = (self.sync_state.subscribe(), self.revision.subscribe());
+        let listed = sync_state.wait_for(|sync_state| sync_state.is_listed).await.is_ok();
+        // Neither wait can fail, since `self` holds the senders.
+        if listed && revision.wait_for(|cached| *cached >= since).await.is_ok() {
+            self.shared.state.write().flow.start_listening(Instant::now(), since);
+            tracing::info!(since, "the cache is now receiving all commits");
+        }
+    }
+
+    /// Lists and watches the store until something fails.
+    async fn list_and_watch(&self, backoff: &mut Duration) -> SyncError {
+        match self.try_list_and_watch(backoff).await {
+            Ok(()) => SyncError::WatchEnded,
+            Err(error) => error,
+        }
+    }
+
+    async fn try_list_and_watch(&self, backoff: &mut Duration) -> Result<(), SyncError> {
+        let cached = *self.revision.borrow();
+        let (mut listed, mut revision) = self.list(Consistency::Stale).await?;
+        if revision < cached {
+            (listed, revision) = self.list(Consistency::Linearizable).await?;
+        }
+        self.shared.listings.fetch_add(1, Ordering::Relaxed);
+        self.update(|state, now| state.relist(listed, revision, now));
+        // Watches everything, not only our keys. Otherwise the revision would stand still while other keys are written,
+        // and readers that wait for it would wait in vain.
+        let watch = self.kv.watch(kv::Key::new(), revision + 1);
+        let mut batches = timeout(RESPONSE_TIMEOUT, watch)
+            .await
+            .map_err(|_| SyncError::Timeout)??;
+        while let Some(batch) = batches.next().await {
+            let batch = batch?;
+            self.apply_batch(batch);
+            self.set_watching(true);
+            *backoff = INITIAL_BACKOFF;
+        }
+        Ok(())
+    }
+
+    /// All keys at one revision.
+    async fn list(&self, consistency: Consistency) -> Result<(Vec<KeyUpdate>, Revision), SyncError> {
+        let mut query = Some(RangeQuery {
+            consistency,
+            ..RangeQuery::prefix(KEY_PREFIX)
+        });
+        let mut updates = Vec::new();
+        let mut revision = 0;
+        while let Some(request) = query {
+            let page = timeout(RESPONSE_TIMEOUT, self.kv.range(request.clone())).await;
+            let page = page.map_err(|_| SyncError::Timeout)??;
+            revision = page.revision;
+            let ours = page
+                .kvs
+                .iter()
+                .filter_map(|kv| KeyUpdate::put(&kv.key, &kv.value, kv.mod_revision));
+            updates.extend(ours);
+            query = request.next_page(&page);
+        }
+        Ok((updates, revision))
+    }
+
+    fn apply_batch(&self, batch: WatchBatch) {
+        let Some(revision) = batch.next_revision.checked_sub(1) else {
+            return;
+        };
+        let updates = key_updates(&batch);
+        let events = u64::try_from(updates.len()).unwrap_or(u64::MAX);
+        self.shared.batches.fetch_add(1, Ordering::Relaxed);
+        self.shared.events.fetch_add(events, Ordering::Relaxed);
+        self.update(|state, now| state.apply(updates, revision, now));
+    }
+
+    /// Changes the view as a whole. Readers of changes get them under the same lock, so that a new reader sees each
+    /// change either in the view or as a change.
+    fn update(&self, change: impl FnOnce(&mut CacheState, Instant) -> Vec<CacheChange>) {
+        let (mut state, now) = (self.shared.state.write(), Instant::now());
+        let changes = change(&mut state, now);
+        let revision = state.view.revision;
+        if let (false, Some(sender)) = (changes.is_empty(), &*self.shared.changes.lock()) {
+            // An error means that there are no readers.
+            let _ = sender.send(Arc::new(changes));
+        }
+        drop(state);
+        let took_us = u64::try_from(now.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.shared.slowest_apply_us.fetch_max(took_us, Ordering::Relaxed);
+        self.revision
+            .send_if_modified(|published| std::mem::replace(published, revision) != revision);
+        self.sync_state
+            .send_if_modified(|sync_state| !std::mem::replace(&mut sync_state.is_listed, true));
+    }
+
+    fn set_watching(&self, is_watching: bool) {
+        self.sync_state.send_if_modified(|sync_state| {
+            let changed = sync_state.is_watching != is_watching;
+            if changed {
+                sync_state.is_watching = is_watching;
+                sync_state.since = Instant::now();
+            }
+            changed
+        });
+    }
+}
+
+/// The changes that a batch makes to our keys.
+fn key_updates(batch: &WatchBatch) -> Vec<KeyUpdate> {
+    let events = batch.events.iter();
+    events
+        .filter_map(|event| match event.kind {
+            EventKind::Put => KeyUpdate::put(&event.kv.key, &event.kv.value, event.kv.mod_revision),
+            EventKind::Delete => KeyUpdate::delete(&event.kv.key, event.kv.mod_revision),
+        })
+        .collect()
+}

@@ -1,0 +1,36 @@
+//! Which VMs can have replicas of their disks.
+
+use super::{DiskBus, DiskCache, VmSpecFields};
+use crate::invalid::Validator;
+
+pub(super) const MAX_REPLICAS: u32 = 2;
+
+pub(super) fn one() -> u32 {
+    1
+}
+
+pub(super) fn is_one(copies: &u32) -> bool {
+    *copies == 1
+}
+
+pub(super) fn check(fields: &VmSpecFields, checks: &mut Validator) {
+    checks.require_range("replicas", fields.replicas, 1..=MAX_REPLICAS);
+    if fields.replicas <= 1 {
+        return;
+    }
+    checks.require(!fields.tpm, "tpm", || {
+        "is set, but TPM state is not replicated: use a shared pool instead of replication".to_owned()
+    });
+    for (index, disk) in fields.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {
+        let field = |name: &str| format!("disks[{index}].{name}");
+        checks.require(disk.own_volume().is_some(), field("location"), || {
+            "is a host file, but only volumes in pools are replicated".to_owned()
+        });
+        checks.require(disk.bus == DiskBus::VirtioBlk, field("bus"), || {
+            "must be virtio_blk for a replicated VM".to_owned()
+        });
+        checks.require(disk.cache != DiskCache::Unsafe, field("cache"), || {
+            "is unsafe, which never flushes: a replicated VM requires another cache mode".to_owned()
+        });
+    }
+}
