@@ -34,8 +34,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(FILES, [&root])?;
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
-    // Sorted: of the same request the same bytes. Without transport: its function `connect` would be in the way of our
-    // call of that name.
+    // Sorted maps make the encoding of a request deterministic. No transport: its `connect` function would collide with
+    // our RPC of that name.
     let services = tonic_prost_build::configure()
         .build_transport(false)
         .service_generator();

@@ -1,5 +1,5 @@
-//! Monitors the free space and the speed of the disk. Writes are refused before the disk is full, so that there is
-//! still room for what Raft itself must write. If the disk fills up anyway, the supervisor waits for room.
+//! Monitors the free space and the speed of the disk. Writes are refused before the disk is full, to leave space for
+//! Raft's own writes. If the disk fills up anyway, the supervisor waits for free space.
 //!
 //! ```text
 //!   enough room --> create the reserve file, which holds space that no other process can fill
@@ -23,17 +23,17 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 /// A single slow sync is harmless. The disk counts as slow if all syncs are slow for this long.
 const MIN_SLOW_DURATION: Duration = Duration::from_secs(2);
 
-/// The reserve file is this many times as large as the reserve...
+/// The size of the reserve file as a multiple of the reserve.
 const RESERVE_FILE_FACTOR: u64 = 2;
-/// ...but at most one part in this many of the disk. On a small disk, the reserve is smaller too.
+/// The reserve file takes at most 1/N of the disk. On a small disk, the reserve shrinks too.
 const DISK_SHARE_DIVISOR: u64 = 8;
-/// A reserve file that would be smaller than the wanted size divided by this is not created: on such a small disk,
-/// writes are refused sooner instead.
+/// A reserve file below 1/N of the desired size is not created: on such a small disk, writes are refused sooner
+/// instead.
 const MIN_SIZE_DIVISOR: u64 = 4;
 /// A disk with less free space than this counts as full.
 const MIN_FREE_BYTES: u64 = 1 << 20;
 /// How long the disk must be full before the reserve file is released. VMs with disk images on this disk stop at their
-/// first failed write. If the room were released sooner, they would fill it.
+/// first failed write. If the space were released sooner, they would fill it.
 const RESERVE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 /// How long to wait before the reserve file is created again after it was released or could not be created.
 const RESERVE_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -162,7 +162,7 @@ impl DiskMonitor {
         self.write_failed.store(false, Ordering::Relaxed);
     }
 
-    /// Records that a write failed for lack of room, however much space seems to be free.
+    /// Records that a write failed for lack of space, however much seems to be free.
     pub fn record_failed_write(&self) {
         self.write_failed.store(true, Ordering::Relaxed);
     }

@@ -29,7 +29,7 @@ use tonic::transport::{Channel, Endpoint};
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The time after which the kernel closes a connection whose peer acknowledges nothing.
 const TCP_USER_TIMEOUT_MS: u32 = 45_000;
-/// How long a peer may take to begin, and to agree on keys.
+/// The timeout for a peer's first byte, and for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS connection. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -48,10 +48,7 @@ pub struct Address {
 /// Why a text is not a valid address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    #[error(
-        "the address is empty; expected host:port, such as 10.0.0.1:50061, [::1]:50061 or \
-         name:50061"
-    )]
+    #[error("the address is empty; expected host:port, such as 10.0.0.1:50061, [::1]:50061 or name:50061")]
     Empty,
     #[error("the address {text:?} has the unsupported scheme {scheme}; omit the scheme or use http")]
     Scheme { text: String, scheme: String },
@@ -59,10 +56,7 @@ pub enum AddressError {
     NoPort { text: String },
     #[error("the address {text:?} has an invalid port {port:?}; expected a number from 0 to 65535")]
     BadPort { text: String, port: String },
-    #[error(
-        "the address {text:?} is IPv6 without brackets; expected [address]:port, such as \
-         [::1]:50061"
-    )]
+    #[error("the address {text:?} is IPv6 without brackets; expected [address]:port, such as [::1]:50061")]
     Unbracketed { text: String },
     #[error("the address {text:?} has {host:?} in brackets, which is not an IPv6 address")]
     BadIpv6 { text: String, host: String },
@@ -224,7 +218,7 @@ pub fn connect(address: &str, options: &ConnectOptions) -> Result<Channel, Addre
 
 type ClientTlsStream = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
-/// Connects to a server and agrees on keys with it.
+/// Connects to a server and performs the TLS handshake.
 pub async fn connect_tls(address: Address, tls: Arc<ClientConfig>) -> io::Result<ClientTlsStream> {
     open_tls(address, false, tls).await
 }
@@ -261,7 +255,7 @@ pub enum AcceptMode {
     /// Without encryption.
     Plain,
     Tls(watch::Receiver<Option<Arc<ServerConfig>>>),
-    /// Both, which the first byte tells apart. While there is no configuration, those without encryption only.
+    /// Plaintext and TLS, distinguished by the first byte. Only plaintext while there is no TLS configuration.
     Both(watch::Receiver<Option<Arc<ServerConfig>>>),
 }
 
@@ -272,7 +266,7 @@ pub struct PeerInfo {
     /// The address of this machine that it has connected to.
     pub local: Option<SocketAddr>,
     pub is_encrypted: bool,
-    /// The certificate that it has shown, and that the configuration accepts.
+    /// The peer's verified client certificate.
     pub certificate: Option<CertificateDer<'static>>,
     /// Whether the program trusts its peer even without a certificate. It finds that out once for each connection: a
     /// later connection may come from the same address and belong to somebody else.
@@ -301,7 +295,7 @@ impl AuthFlag {
     }
 }
 
-/// What limits for each client go by. Whoever has one address of an IPv6 /64 network has all of them.
+/// The key for per-client limits. Whoever has one address of an IPv6 /64 network has all of them.
 pub fn client_network(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
@@ -316,7 +310,7 @@ pub(crate) enum AcceptedStream {
 }
 
 impl AcceptMode {
-    /// Agrees on keys with the peer, if the connection is to be encrypted.
+    /// Performs the TLS handshake, if the connection is to be encrypted.
     pub(crate) async fn handshake(
         &self,
         stream: TcpStream,

@@ -53,7 +53,7 @@ pub struct SnapshotFile {
     pub(crate) file: Arc<File>,
 }
 
-/// One answer for each command of an entry. Empty for entries without commands.
+/// One result for each command of an entry. Empty for entries without commands.
 pub type CommandResults = Vec<CommandResult>;
 
 openraft::declare_raft_types!(

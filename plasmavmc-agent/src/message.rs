@@ -15,8 +15,8 @@ const MAX_ADDRESSES: usize = 8;
 const MAX_UNITS: usize = 16;
 const MAX_NAME_BYTES: usize = 128;
 
-/// Leaves out what is too much. The agent does this so that the report fits into a frame, and the host so that no guest
-/// fills its memory.
+/// Drops what exceeds the limits. The agent does this so that the report fits into a frame, and the host so that no
+/// guest fills its memory.
 pub fn truncate_report(mut report: Report) -> Report {
     let fits = |name: &String| name.len() <= MAX_NAME_BYTES;
     if !fits(&report.hostname) {

@@ -17,7 +17,7 @@ use crate::telemetry::Collector;
 /// The host always reads, so if it accepts nothing for this long, something between us is stuck.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// From the start of the agent. In a shorter time, the use of the processors says nothing.
+/// Counted from the start of the agent. CPU usage over a shorter time is meaningless.
 pub const FIRST_REPORT_DELAY: Duration = Duration::from_secs(1);
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(600);

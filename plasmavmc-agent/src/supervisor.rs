@@ -19,7 +19,7 @@ use crate::telemetry::Collector;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 /// QEMU needs up to a second to connect, and the host is to hear from the guest within five.
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
-/// A port that is missing gets its name a moment later, or never.
+/// A missing port either appears a moment later or never.
 const MAX_BACKOFF_WITHOUT_PORT: Duration = Duration::from_secs(30);
 
 /// Never returns: only a signal ends the agent.

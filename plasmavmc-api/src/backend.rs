@@ -1,4 +1,4 @@
-//! What calls work with: the store, its cache, and the limits of this server.
+//! The context of API calls: the store, its cache, and the limits of this server.
 //!
 //! Must never: answer from a cache that lacks changes acknowledged before the call (unless the caller asked for
 //! `stale`), or wait longer than the caller does.
@@ -34,7 +34,7 @@ const HOST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The most open watches of VMs, events and operations on one server.
 const MAX_WATCHES: usize = 1000;
-/// The most plans of environments that wait for their turn, each with its request.
+/// The maximum number of queued environment plans, each of which holds its request.
 const MAX_QUEUED_PLANS: usize = 32;
 /// How many watches read the history of the store at the same time.
 const MAX_CONCURRENT_REPLAYS: usize = 4;
@@ -127,7 +127,7 @@ impl Backend {
         Self { client, ..self }
     }
 
-    /// The backend for the calls of somebody who sees these VMs.
+    /// The backend for a caller with this scope.
     pub fn with_scope(self, scope: Scope) -> Self {
         Self { scope, ..self }
     }
@@ -204,7 +204,7 @@ impl Backend {
             .read_with_heartbeats(Instant::now(), |view, heartbeat_ages| read(view, &heartbeat_ages))
     }
 
-    /// Reads the cache for answers that may tell of other VMs: see [`Scope::told`].
+    /// Reads the cache for responses that might reveal other VMs: see [`Scope::told`].
     pub fn read_scoped<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
         self.cache.read(|view| read(&self.scope.redacted_view(view)))
     }

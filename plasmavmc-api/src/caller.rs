@@ -1,4 +1,4 @@
-//! Who the caller is, and how long it waits. gRPC sends the latter in the headers of a call.
+//! The caller's identity and deadline. gRPC sends the deadline in the request headers.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for the response to reach the caller.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
-/// Whom this server takes a caller for. Every request has it as an extension, unless anybody may make the call.
+/// The authenticated caller. Every request has it as an extension, unless the call needs no authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// A user, `host NAME`, or `root on NAME`.
@@ -36,7 +36,7 @@ impl BrowserLogin {
     }
 }
 
-/// An extension of the answer to a call that may change something, and has only read this time.
+/// A response extension: a call that may mutate has only read this time.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOnlyMarker;
 
@@ -62,7 +62,7 @@ impl Caller {
         }
     }
 
-    /// An admin that waits this long.
+    /// An admin caller with this timeout.
     pub fn admin_with_timeout(timeout: Duration) -> Self {
         Self {
             deadline: Instant::now() + timeout.min(MAX_TIMEOUT),

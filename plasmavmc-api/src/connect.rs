@@ -4,7 +4,7 @@
 //!
 //! The response ends when the guest closes its side. The client may still send, and the guest receives it.
 //!
-//! Must never: take more from one side than the other has room for.
+//! Must never: read more from one side than the other can buffer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -87,7 +87,7 @@ pub struct VmLocation {
     pub client: Option<SocketAddr>,
 }
 
-/// The VM that a client names, as far as this server knows.
+/// Locates the VM that a client names, using only this server's cache.
 pub fn locate_cached(backend: &Backend, vm: &str, make_error: MakeError) -> Result<VmLocation, ApiError> {
     backend.cache.read(|view| {
         let id = backend.find_vm(view, vm)?;
@@ -165,7 +165,7 @@ where
     Ok(forward_output(member, permit, output))
 }
 
-/// What the host answers, until this server stops.
+/// Forwards the host's responses until this server stops.
 pub fn forward_output<T: Send + 'static>(
     member: &Member,
     permit: Option<ClientPermit>,
@@ -182,7 +182,7 @@ pub fn forward_output<T: Send + 'static>(
     output.boxed()
 }
 
-/// What the client sends, until it disconnects.
+/// Forwards the client's messages until it disconnects.
 pub fn forward_input<T: Send + 'static>(
     first: T,
     mut input: impl Stream<Item = Result<T, Status>> + Send + Unpin + 'static,

@@ -82,7 +82,7 @@ pub(super) async fn watch(
         sender,
         permit,
     };
-    // Changes contain whole specifications, so only their events wait for the client.
+    // Changes contain whole specifications, so only their events are queued for the client.
     let past = streamer.events(&past, &historical_timestamps(&past), &mut visible_vms);
     let bytes = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
     if !streamer.permit.try_grow_for_response(bytes) {
@@ -92,7 +92,7 @@ pub(super) async fn watch(
     Ok(receiver)
 }
 
-/// The stored calls that were written after this revision. The history of the store does not go back as far.
+/// The audit records written after this revision. The store's history does not go back as far.
 fn audit_changes_after(view: &ClusterView, from: u64) -> Vec<CacheChange> {
     let calls = view.audit.iter().filter(|(_, record)| record.revision > from);
     let calls = calls.map(|(id, record)| CacheChange {
@@ -162,7 +162,8 @@ impl EventStreamer {
         self.backend.cache.read(|view| {
             let (mut output, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
             for transaction in changes.chunk_by(|one, next| one.revision == next.revision) {
-                // All of it first: the operation that creates a VM may come before the VM.
+                // Update visibility for the whole transaction first: the operation that creates a VM may come before
+                // the VM.
                 transaction.iter().for_each(|change| visible_vms.apply(change));
                 let timed = transaction.iter().zip(&mut times);
                 output.extend(timed.filter_map(|(change, at_ms)| self.event(view, change, *at_ms, visible_vms)));

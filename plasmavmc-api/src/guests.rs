@@ -29,9 +29,9 @@ pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// How long the server of the VM's host may take to begin its answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a repair, which may install plasmavmc-agent and take it back.
+/// The same for a repair, which may install plasmavmc-agent and roll it back.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(280);
-/// For a whole file that is sent to the host. Both ends give up much sooner if nothing moves.
+/// The timeout for sending a whole file to the host. Both ends abort much sooner if the transfer stalls.
 const FILE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// Calls the server of the VM's host, and returns its answer as it is, with its reason.
@@ -52,7 +52,7 @@ where
         .call_host(location.host, location.client, timeout, call)
         .await
         .map_err(|status| {
-            // Only answers of a server have details. One of an older version does not know the call.
+            // Only a server's responses have details. An older version does not implement the call.
             match status.details().is_empty() && status.code() != Code::Unimplemented {
                 true => Status::from(unreachable(status.message())),
                 false => {

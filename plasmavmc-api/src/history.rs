@@ -37,7 +37,7 @@ async fn replay(backend: &Backend, from: u64, upto: u64) -> Result<Vec<CacheChan
         KvError::Compacted { .. } | KvError::SlowWatcher { .. } => ApiError::RevisionCompacted { requested: from },
         error => error.into(),
     };
-    // The watch first: what it can begin with stays.
+    // Start the watch first, so that its start revision stays available.
     let mut batches = backend.kv.watch(kv::Key::new(), from + 1).await.map_err(gone)?;
     let mut values = list_at(backend, from).await.map_err(gone)?;
     let mut changes = Vec::new();

@@ -75,7 +75,7 @@ async fn predict_loss(backend: &Backend, host: &str) -> Result<api::PredictHostL
     })
 }
 
-/// The host as the caller sees it. The texts for those who look after it may name any VM.
+/// The host as the caller sees it. The texts meant for its operators may name any VM.
 fn host_for_caller(
     backend: &Backend,
     view: &ClusterView,
@@ -142,7 +142,7 @@ async fn set_balancing(backend: &Backend, moves_per_hour: u32) -> Result<api::Ba
     plan_balance(backend).await
 }
 
-/// Also cancels a prepared shutdown, since a new mode decides how the whole host is used.
+/// Activating a host also cancels its prepared shutdown.
 pub(super) async fn set_mode(
     backend: &Backend,
     host: &str,
@@ -230,7 +230,7 @@ pub(super) async fn prepare_shutdown(
         let earlier = current.record.value.departure().filter(|it| it.instance == instance);
         let migrate_until_ms = match earlier {
             _ if leaving == DeparturePolicy::Stay || migrate_ms == 0 => 0,
-            // Guests that were asked to power off must not get another time in which they may run.
+            // Guests that were already asked to power off must not get a new migration window.
             Some(earlier) => earlier.migrate_until_ms,
             None => now_ms + migrate_ms,
         };

@@ -37,7 +37,7 @@ pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesRes
     }
     let images = backend.cache.read(|view| {
         let images = view.images.values();
-        // For a moment, a copy gives away a disk of a VM that is cloned.
+        // The temporary image of a clone would expose a disk of the source VM.
         let images = images.filter(|image| !(backend.scope.is_limited() && image.value.name.is_temporary()));
         images
             .map(|image| image_to_api(&backend.scope, view, &image.value))
@@ -109,7 +109,7 @@ where
         .map_err(|status| ApiError::from_host_status(&name, status))
 }
 
-/// What pulling an image will bring, as far as it is known before.
+/// The properties of an image that are known before it is pulled.
 #[derive(Debug, Clone, Default)]
 pub struct ExpectedImage {
     pub iso: bool,
@@ -177,7 +177,7 @@ pub fn parse_new_name(name: &str) -> Result<ImageName, ValidationError> {
     }
 }
 
-/// A host reaches more than its users do: services of its own machine, and networks that they are not in.
+/// Guards against SSRF: a host can reach local services and networks that its users cannot.
 fn check_url(role: Role, url: &str) -> Result<(), ApiError> {
     if role < Role::Admin && !url.is_empty() {
         return Err(Rejection::needs_admin("download an image from a custom URL".to_owned()).into());
@@ -195,8 +195,8 @@ fn check_url(role: Role, url: &str) -> Result<(), ApiError> {
     }
 }
 
-/// The client names the file that it sends. `apply` and later pulls trust an image whose source is their address, so a
-/// name must not pass for one.
+/// The client names the uploaded file. `apply` and later pulls trust an image whose source equals their URL, so a file
+/// name must not look like a URL.
 pub fn check_file_name(name: &str) -> Result<(), ApiError> {
     if name.len() <= MAX_FILE_NAME_BYTES && !name.contains(|c: char| c == '/' || c.is_control()) {
         return Ok(());

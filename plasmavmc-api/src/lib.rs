@@ -150,7 +150,7 @@ impl Member {
         peers::call(&self.tls.client_config, &address, timeout, call).await
     }
 
-    /// Where clients reach the servers, first this one.
+    /// The client-facing addresses of all servers, this one first.
     pub fn server_addresses(&self) -> Vec<Address> {
         self.backend.cache.read(|view| {
             let mut records: Vec<&HostRecord> = view.host_records().collect();
@@ -160,7 +160,7 @@ impl Member {
         })
     }
 
-    /// One line that leads to this cluster, with a secret of a host or a person.
+    /// An invitation to this cluster, with the secret of a host or a user.
     pub fn invitation(&self, id: String, secret: Secret) -> Result<Invitation, ApiError> {
         let servers = self.server_addresses();
         if servers.is_empty() {
@@ -223,7 +223,7 @@ impl Api {
         current_member(&self.membership)
     }
 
-    /// What this request works with. It finds only the VMs that the caller sees.
+    /// The backend for this request, scoped to the VMs that the caller sees.
     fn backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
         let backend = self.member()?.backend.clone();
         let identity = request.extensions().get::<caller::Identity>();

@@ -53,7 +53,7 @@ pub(super) async fn list(
     list_cached(backend, &request)
 }
 
-/// The operations that this server knows of.
+/// Lists operations from this server's cache.
 pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result<ListOperationsResponse, ApiError> {
     let size = match request.page_size {
         0 => MAX_PAGE_SIZE,
@@ -115,7 +115,7 @@ fn for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> a
     }
 }
 
-/// An operation as this server knows it now.
+/// Returns an operation from this server's cache.
 pub fn get_cached(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
     find(backend, id).map(|(_, operation)| operation)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use chainfire::transport::client_network;
 use parking_lot::Mutex;
 
-/// How much of an answer may wait for its client before it counts as one more stream.
+/// This many buffered response bytes count as one more stream.
 const BYTES_PER_STREAM: usize = 256 << 10;
 
 /// A shared resource of limited size. Clones share it.
@@ -24,7 +24,7 @@ struct PermitUsage {
     by_client: HashMap<IpAddr, usize>,
 }
 
-/// A client's part of a stock, returned when it is dropped.
+/// A client's part of a pool, released on drop.
 #[derive(Debug)]
 pub struct ClientPermit {
     pool: PermitPool,
@@ -43,7 +43,7 @@ impl PermitPool {
         self.capacity / 2
     }
 
-    /// An empty share, to grow later. All clients without an address count as one.
+    /// Returns an empty permit, to grow later. All clients without an address count as one.
     pub fn empty_permit(&self, client: Option<SocketAddr>) -> ClientPermit {
         ClientPermit {
             pool: self.clone(),
@@ -52,7 +52,7 @@ impl PermitPool {
         }
     }
 
-    /// Takes one piece for a client, if one is left for it.
+    /// Acquires one unit for a client, if the limits allow it.
     pub fn try_acquire(&self, client: Option<SocketAddr>) -> Option<ClientPermit> {
         let mut share = self.empty_permit(client);
         share.try_grow(1).then_some(share)
@@ -60,7 +60,7 @@ impl PermitPool {
 }
 
 impl ClientPermit {
-    /// Takes more. Returns `false` if there is not enough; the share then stays as it is.
+    /// Acquires more units. Returns `false` and changes nothing if there are not enough.
     pub fn try_grow(&mut self, amount: usize) -> bool {
         let mut taken = self.pool.usage.lock();
         let by_client = taken.by_client.get(&self.client).copied().unwrap_or(0) + amount;
@@ -73,7 +73,7 @@ impl ClientPermit {
         true
     }
 
-    /// Takes as many more streams as an answer of this size is worth, since the client may never read it.
+    /// Charges a response of this size as additional streams, since the client may never read it.
     pub fn try_grow_for_response(&mut self, bytes: usize) -> bool {
         self.try_grow(bytes / BYTES_PER_STREAM)
     }

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::ApiError;
 
-/// A request that changes something.
+/// Identifies a mutating request, so that a retry is recognized.
 #[derive(Debug, Clone)]
 pub struct IdempotencyKey {
     id: Option<RequestId>,

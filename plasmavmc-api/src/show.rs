@@ -1,4 +1,4 @@
-//! How clients see VMs, hosts, operations and decisions.
+//! Converts VMs, hosts, operations and decisions into API messages.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use plasmavmc_types::{
     WorkAction, WorkItem,
 };
 
-/// A view, prepared for showing many of its VMs.
+/// A view, indexed for converting many VMs into API messages.
 pub struct VmPresenter<'a> {
     view: &'a ClusterView,
     heartbeat_ages: &'a HeartbeatAges,

@@ -37,7 +37,7 @@ fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
     })
 }
 
-/// The names of the hosts with disks of a VM that answer, each with the snapshots that it has.
+/// Returns the name and the snapshots of each reachable host that has disks of the VM.
 async fn snapshots_by_host(member: &Member, vm: VmId) -> Vec<(String, Vec<String>)> {
     let hosts: Vec<_> = member.backend.cache.read(|view| {
         let vm_view = view.vms.get(&vm);

@@ -1,4 +1,4 @@
-//! What the guests report through plasmavmc-agent. Only the server of a VM's host knows it, and others ask that one.
+//! Telemetry that guests report through plasmavmc-agent. Only the VM's host has it; other servers forward the call.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub async fn fetch(member: &Member, backend: &Backend, request: &GetVmTelemetryR
     })
 }
 
-/// What the VMs use now, from all hosts that answer.
+/// Returns the current resource usage of the VMs on all reachable hosts.
 pub async fn list_usage(member: &Member) -> VmUsages {
     let hosts: Vec<HostId> = member
         .backend

@@ -1,5 +1,5 @@
-//! `plasmavmc.TransferService`: disks that a client sends for a new VM, or reads. Any server passes the stream on to the
-//! host that has the disks, or gets them.
+//! `plasmavmc.TransferService`: uploads the disks of a new VM, or downloads disks. Any server forwards the stream to
+//! the host of the disks.
 
 use std::future::ready;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub async fn next_message(input: &mut Streaming<ImportVmRequest>) -> Result<Impo
         .ok_or_else(client_disconnected)
 }
 
-/// The VM that the first message of an import asks for.
+/// Validates the first message of an import and returns the record of the new VM.
 pub fn admit_import(
     view: &ClusterView,
     voters: usize,

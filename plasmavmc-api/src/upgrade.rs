@@ -1,4 +1,4 @@
-//! `plasmavmc.UpgradeService`: passes each call on to the host that it is about.
+//! `plasmavmc.UpgradeService`: forwards each call to its target host.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -66,8 +66,7 @@ where
     let (code, why) = match status.code() {
         Code::Unimplemented => (
             Code::FailedPrecondition,
-            "its version does not support remote upgrades: install the package on that host \
-             manually",
+            "its version does not support remote upgrades: install the package on that host manually",
         ),
         Code::FailedPrecondition => (Code::FailedPrecondition, status.message()),
         _ => (Code::Unavailable, status.message()),

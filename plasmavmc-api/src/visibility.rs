@@ -1,4 +1,4 @@
-//! Which VMs a caller saw when: for streams that resume, and for changes of VMs that are gone by now.
+//! Tracks which VMs were visible to a caller at a revision: for resumed streams, and for changes of VMs deleted since.
 
 use std::collections::BTreeSet;
 
@@ -27,12 +27,12 @@ impl VisibleVms {
         }
     }
 
-    /// Whether the caller sees this VM, or what is about no VM.
+    /// Whether the VM is visible to the caller. `None` stands for changes that concern no VM.
     pub fn contains(&self, vm: Option<VmId>) -> bool {
         !self.scope.is_limited() || vm.is_some_and(|vm| self.vms.contains(&vm))
     }
 
-    /// As it was before these changes, the last of which has just been made.
+    /// Returns the set as it was before `changes`, which end at the current revision.
     pub fn rewind(mut self, changes: &[CacheChange]) -> Self {
         for change in changes.iter().rev() {
             if let Key::VmRecord(vm) = &change.key {
@@ -42,7 +42,7 @@ impl VisibleVms {
         self
     }
 
-    /// Applies the next change. A VM that is deleted stays, because changes of what is left of it follow.
+    /// Applies the next change. A deleted VM stays visible, because changes to its remaining keys follow.
     pub fn apply(&mut self, change: &CacheChange) {
         if let (Key::VmRecord(vm), Some(_)) = (&change.key, &change.after) {
             self.update(*vm, change.after.as_ref());

@@ -1,6 +1,6 @@
 //! `plasmavmc.VolumeService`. Volumes are files in the pools, so each host is asked for its own.
 //!
-//! Must never: delete a volume that a VM names.
+//! Must never: delete a volume that a VM references.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::caller::scope_of;
 use crate::error::ApiError;
 use crate::{Api, Member, find_host};
 
-/// How long a host may take to look into its pools. It gives up on storage that hangs sooner.
+/// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server of a host.
@@ -159,7 +159,7 @@ async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), Api
     merge_delete_results(&request, peers.into_iter().zip(answers))
 }
 
-/// A volume is deleted as soon as one host had it.
+/// The deletion succeeds if at least one host had the volume.
 fn merge_delete_results(
     request: &DeleteVolumeRequest,
     answers: impl Iterator<Item = (HostEndpoint, Result<DeleteVolumeResponse, Status>)>,
@@ -213,7 +213,7 @@ pub fn check_unused(view: &ClusterView, request: &DeleteVolumeRequest) -> Result
     Err(cannot_delete(&volume, Code::FailedPrecondition, why))
 }
 
-/// The disk of a VM with this volume. People leave out the id in the name of its file.
+/// Finds a VM's disk by volume name. Users omit the VM id that is part of the file name.
 fn find_disk_volume(view: &ClusterView, pool: &str, volume: &str) -> Option<(Volume, VmId)> {
     let volume = Volume {
         pool: PoolName::new(pool).ok()?,

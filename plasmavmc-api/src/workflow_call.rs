@@ -1,4 +1,4 @@
-//! What the calls that begin workflows have in common.
+//! Shared code of the API calls that start workflows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -30,7 +30,7 @@ pub struct WorkflowCall<T> {
 }
 
 impl<T: Message> WorkflowCall<T> {
-    /// `options` returns the request id and the `wait` flag, which are not part of what is asked for.
+    /// `options` returns the request id and the `wait` flag, which are excluded from the content hash.
     pub fn new(
         api: &Api,
         method: &str,
@@ -65,7 +65,7 @@ impl<T: Message> WorkflowCall<T> {
             Ok((Some(self.idempotency_key.record(write, None, Some(id))), id))
         });
         let id = submitted.await?;
-        // A request id of somebody else leads nowhere.
+        // Another user's request id must not reveal that user's operation.
         operations::get_cached(backend, id)?;
         if self.wait {
             operations::wait_for_success(backend, id, self.caller).await?;

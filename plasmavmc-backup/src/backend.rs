@@ -1,4 +1,4 @@
-//! The place of a repository. Every access to it is watched.
+//! The storage backend of a repository. Every access to it is monitored.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -135,7 +135,7 @@ impl WriteBackend for MonitoredBackend {
     }
 }
 
-/// A place that rclone reaches: its settings, and the path there.
+/// An rclone remote: its settings, and the path in it.
 #[derive(Debug, PartialEq, Eq)]
 struct RcloneRemote {
     settings: Vec<(&'static str, String)>,

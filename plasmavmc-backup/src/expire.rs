@@ -1,6 +1,6 @@
 //! Retention on the machine that has an append-only target.
 //!
-//! Must never: believe what the cluster has written. Whoever has taken it over has the key, and can add any file.
+//! Must never: trust what the cluster has written. An attacker who controls it has the key, and can add any file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -62,9 +62,8 @@ fn received_at(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, B
         return Ok(arrived);
     }
     Err(BackupError::Damaged(format!(
-        "backup {id} is dated {dated:.0}, but was received at {arrived:.0}. This could be an \
-         attempt to make genuine backups expire, so nothing was deleted. If you know the cause, \
-         run 'restic forget {id}'",
+        "backup {id} is dated {dated:.0}, but was received at {arrived:.0}. This could be an attempt to make genuine \
+         backups expire, so nothing was deleted. If you know the cause, run 'restic forget {id}'",
         id = id.as_str()
     )))
 }

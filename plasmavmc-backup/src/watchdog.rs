@@ -11,7 +11,7 @@ use crate::error::{TARGET_TIMEOUT, error_message};
 /// What has happened at the target.
 #[derive(Debug, Default)]
 pub struct TargetWatchdog {
-    /// When the accesses began that have not ended.
+    /// The start times of the accesses in progress.
     in_flight: Mutex<Vec<Instant>>,
     /// rustic skips a file that it cannot save, and goes on.
     pub failed_write: Mutex<Option<String>>,
@@ -20,7 +20,7 @@ pub struct TargetWatchdog {
 }
 
 impl TargetWatchdog {
-    /// Why it is of no use to go on.
+    /// The error that makes it pointless to continue, if any.
     pub fn fatal_error(&self) -> Option<BackupError> {
         let hangs = self
             .in_flight

@@ -26,8 +26,8 @@ const README: &str = include_str!("README.txt");
 
 type SourceEntry = RusticResult<ReadSourceEntry<Cursor<Vec<u8>>>>;
 
-/// The size and the time of each block of a disk in the parent, by its start. rustic takes a file with the same two for
-/// unchanged.
+/// The size and mtime of each block of a disk in the parent, by offset. rustic treats a file as unchanged if both
+/// match.
 type ParentBlocks = BTreeMap<u64, (u64, Option<Timestamp>)>;
 
 type DiskSizes = BTreeMap<String, u64>;
@@ -57,8 +57,7 @@ fn verify_disks(
     let is_stored = |piece: &DataId| match repository.get_index_entry(piece).map_err(from_rustic)?.pack {
         pack if packs.contains(&pack) => Ok(()),
         pack => Err(BackupError::Damaged(format!(
-            "pack file {pack} is missing. Run 'restic rebuild-index' so that the next backup \
-             stores that data again"
+            "pack file {pack} is missing. Run 'restic rebuild-index' so that the next backup stores that data again"
         ))),
     };
     let files = BackupTree { repository, snapshot };

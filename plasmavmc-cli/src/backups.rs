@@ -101,7 +101,7 @@ async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBac
     Ok(context.client.call_slow("list the backups", request).await?.backups)
 }
 
-/// Goes on after a failure, and fails at the end. A single failure is returned as it is.
+/// Continues after a failure, and fails at the end. With a single item, its failure is returned unchanged.
 async fn for_each_vm<T>(
     context: &Context,
     items: Vec<(String, T)>,
@@ -151,7 +151,7 @@ async fn create(
     for_each_vm(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
 }
 
-/// The backup that is meant, and whether its VM still exists.
+/// The selected backup, and whether its VM still exists.
 async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool), Failure> {
     let vm = &which.vm;
     let backups = list(context, vm.clone(), which.target.target.clone()).await?;
@@ -186,8 +186,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     if exists && args.new_name.is_none() && !args.yes {
         snapshots::warn_of_undo(context, vm, &snapshots::fetch_all(context, vm).await?);
         confirm(&format!(
-            "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a \
-             new VM instead.)"
+            "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a new VM instead.)"
         ))?;
     }
     let request = RestoreBackupRequest {
@@ -310,9 +309,7 @@ async fn add_target(
     } else if url.starts_with("sftp:") {
         let (Some(key), Some(hosts)) = (read(&access.ssh_key)?, read(&access.known_hosts)?) else {
             return Err(Failure::Usage(
-                "SFTP requires --ssh-key and --known-hosts; get the host keys with 'ssh-keyscan \
-                 HOST'"
-                    .to_owned(),
+                "SFTP requires --ssh-key and --known-hosts; get the host keys with 'ssh-keyscan HOST'".to_owned(),
             ));
         };
         credentials.extend([("ssh_key".to_owned(), key), ("known_hosts".to_owned(), hosts)]);
@@ -374,8 +371,7 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
         TargetCommand::Remove { name, yes } => {
             if !yes {
                 confirm(&format!(
-                    "Remove backup target {name}? You will need your saved key to access its \
-                     backups again."
+                    "Remove backup target {name}? You will need your saved key to access its backups again."
                 ))?;
             }
             client

@@ -112,7 +112,7 @@ async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
     show(context, &wait_for_heartbeats(context, status).await)
 }
 
-/// Says what to do if no member of the cluster was found where the invitation leads. The server only says why.
+/// Adds remedies if no cluster member was found at the invitation's addresses. The server only reports the cause.
 fn with_join_remedies(mut failure: Failure, members: &str) -> Failure {
     if let Failure::Rejected { answer, .. } = &mut failure {
         let says = |words: &[&str]| words.iter().any(|word| answer.message.contains(*word));

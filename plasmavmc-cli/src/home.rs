@@ -1,8 +1,8 @@
-//! The places of this program's files in the directories of the user.
+//! Locates the user's XDG directories.
 
 use std::path::PathBuf;
 
-/// The directory that an absolute path in this variable names, or else the one below HOME. `None` if neither is set.
+/// The absolute path in `variable`, or else `below_home` under HOME. `None` if neither variable is set.
 pub fn xdg_dir(variable: &str, below_home: &str) -> Option<PathBuf> {
     let read = |name: &str| {
         std::env::var_os(name)

@@ -18,7 +18,7 @@ use crate::progress::{ProgressLine, interruptible};
 use crate::show::{host_loss_table, host_text, hosts_table, pools_table};
 use crate::vms::snapshots;
 
-/// Extra time until killed VMs are gone and the cluster knows it.
+/// Extra time for killed VMs to exit and for the cluster to record it.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure> {
@@ -141,7 +141,7 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
     })
 }
 
-/// Without a host, it is the host of the contacted server.
+/// `host` defaults to the host of the contacted server.
 async fn prepare_shutdown(
     context: &Context,
     host: Option<String>,
@@ -175,8 +175,7 @@ async fn prepare_shutdown(
     };
     if !no_wait && host.mode() == host::Mode::ShuttingDown {
         let remains = format!(
-            "the host's VMs are still being moved or stopped. To cancel: plasmavmc host activate \
-             {}",
+            "the host's VMs are still being moved or stopped. To cancel: plasmavmc host activate {}",
             host.name
         );
         host = interruptible(
@@ -189,7 +188,7 @@ async fn prepare_shutdown(
     show(context, &host)
 }
 
-/// Without a quorum nothing can be stored or moved, but guests can still power off. Waits for that for `within`.
+/// Without a quorum nothing can be stored or moved, but guests can still power off. Waits for them up to `within`.
 async fn power_off_locally(
     context: &Context,
     action: &str,
@@ -215,8 +214,8 @@ async fn power_off_locally(
     Ok(())
 }
 
-/// The host acts by itself, also without a quorum. So this goes on waiting while no server answers: what still runs at the
-/// end of this command is killed by the shutdown.
+/// The host evacuates on its own, even without a quorum, so this keeps waiting while no server answers. The shutdown
+/// kills any VM that still runs when this command exits.
 async fn wait_for_evacuation(context: &Context, host: Host, within: Duration) -> Result<Host, Failure> {
     let started = Instant::now();
     loop {
@@ -224,7 +223,7 @@ async fn wait_for_evacuation(context: &Context, host: Host, within: Duration) ->
             within.saturating_sub(started.elapsed()),
             migration::follow_drain(context, host.clone()),
         );
-        // What follows says how it ends.
+        // The wait below reports the outcome.
         let _ = follows.await;
         match wait_until_empty(context, host.clone(), within.saturating_sub(started.elapsed())).await {
             Err(Failure::NoServerAvailable { .. }) if started.elapsed() < within => sleep(POLL_INTERVAL).await,

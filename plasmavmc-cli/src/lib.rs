@@ -2,8 +2,8 @@
 //!
 //! Owns: arguments, tables, JSON output, the terminal of a console, and exit statuses.
 //!
-//! Must never: use more than the public API, read a server's files except for the keys by which root on a host is known
-//! to the other hosts, or check what is allowed by rules of its own. The server refuses, and the command prints the
+//! Must never: use more than the public API, read a server's files except for the keys that authenticate a host's root
+//! to other hosts, or decide by its own rules what is allowed. The server rejects a request, and the command prints the
 //! server's reason.
 //!
 //! [`args`] parses the command line, and [`run`] passes it to the module of its subject. That module sends requests

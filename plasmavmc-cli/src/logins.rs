@@ -1,4 +1,4 @@
-//! Where the user is logged in: a file with one invitation a line. The last one is the current one.
+//! The user's saved logins: a file with one invitation per line. The last line is the current login.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,7 +19,7 @@ pub fn load() -> Result<Vec<Invitation>, Failure> {
         return Ok(Vec::new());
     };
     match fs::read_to_string(&path) {
-        // Whoever has a line that cannot be read is told to log in, which replaces it.
+        // Invalid lines are skipped. The user is then asked to log in, which replaces them.
         Ok(text) => Ok(text.lines().filter_map(|line| line.parse().ok()).collect()),
         // The directory may be that of another user, for instance under sudo.
         Err(error) => match error.kind() {

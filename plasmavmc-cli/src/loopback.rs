@@ -1,8 +1,8 @@
-//! Tells this machine from others.
+//! Detects loopback addresses.
 
 use std::net::IpAddr;
 
-/// Whether a host, as it is written before the port, is this machine.
+/// Whether the host part of an address refers to this machine.
 pub fn is_loopback(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())

@@ -18,7 +18,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The leader begins the next migration at once, unless its version is too old for that.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Shows how the cluster migrates the VMs of a host. Returns the host when only VMs are left that stay.
+/// Shows the migrations off a host. Returns the host once none of its remaining VMs will migrate.
 pub async fn follow_drain(context: &Context, mut host: Host) -> Result<Host, Failure> {
     let mut line = ProgressLine::new(&context.screen);
     let action = format!("follow the migrations from host {}", host.name);
@@ -54,7 +54,7 @@ pub async fn follow_drain(context: &Context, mut host: Host) -> Result<Host, Fai
     }
 }
 
-/// How the migration of a VM has ended that was given to another host. `None`: it has left in another way.
+/// The result of a VM's migration. `None` if it left the host in another way.
 async fn outcome(context: &Context, vm: &str) -> Option<String> {
     let request = ListOperationsRequest {
         vm: vm.to_owned(),

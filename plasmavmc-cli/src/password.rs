@@ -20,7 +20,7 @@ pub fn read(prompt: &str) -> Result<String, Failure> {
     }
 }
 
-/// The same, twice at a terminal.
+/// Like `read`, but prompts twice on a terminal.
 pub fn read_new() -> Result<String, Failure> {
     let password = read("New password: ")?;
     match stdin().is_terminal() && read("Retype new password: ")? != password {

@@ -1,4 +1,4 @@
-//! Files with secrets: only their owner can read them, and they get their name when they are complete.
+//! Files with secrets: readable only by their owner, and renamed into place when complete.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// A file that is being written. If it is dropped, nothing is left of it.
+/// A file that is being written. Dropping it deletes the partial file.
 #[derive(Debug)]
 pub struct PrivateFile {
     file: File,
@@ -23,7 +23,7 @@ impl PrivateFile {
         let mut partial = OsString::from(path);
         partial.push(".partial");
         let partial = PathBuf::from(partial);
-        // What an interrupted command has left might be open to others.
+        // A file left by an interrupted command might be readable by others.
         match fs::remove_file(&partial) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -44,7 +44,7 @@ impl PrivateFile {
         self.file.write_all(bytes)
     }
 
-    /// Gives it its name, and replaces an older file.
+    /// Renames the file into place, replacing any existing file.
     pub fn persist(self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.partial, &self.path)

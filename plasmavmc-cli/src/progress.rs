@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::failure::{Failure, subject_of};
 use crate::show::{Printer, item_line};
 
-/// Added to the cluster's own limit. After that, something is wrong with the clock or the cluster.
+/// Added to the operation's deadline. Exceeding it means that something is wrong with the clock or the cluster.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Limit for an operation without a deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -61,7 +61,7 @@ pub async fn wait_for(context: &Context, operation: Operation) -> Result<Operati
     wait_with_line(context, operation, ProgressLine::new(&context.screen)).await
 }
 
-/// The same without its steps, for one of several operations.
+/// Like `wait_for`, but shows no progress. Used for one of several operations.
 pub async fn wait_silently(context: &Context, operation: Operation) -> Result<Operation, Failure> {
     let line = ProgressLine {
         spinner: None,
@@ -97,7 +97,7 @@ async fn wait_with_line(context: &Context, operation: Operation, mut line: Progr
     }
 }
 
-/// Ends a command of many steps at Ctrl-C, and says what `remains` of it.
+/// Aborts a multi-step command on Ctrl-C, and prints `remains`, which describes the state left behind.
 pub async fn interruptible<T>(
     context: &Context,
     remains: &str,
@@ -172,7 +172,7 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine)
 /// On a terminal one line that is updated, otherwise a line for every step.
 pub struct ProgressLine {
     spinner: Option<ProgressBar>,
-    /// How the spinner looks now.
+    /// The spinner's current template.
     template: &'static str,
     is_enabled: bool,
     last_message: String,

@@ -1,4 +1,5 @@
-//! Streams without an end. If one breaks, it continues at the next server, without duplicate or missing changes.
+//! Resumable watch streams. After a disconnect, a stream continues on the next server, without duplicate or missing
+//! changes.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// What to do after a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamControl {
-    /// Continue; after a break, resume after this revision.
+    /// Continue; after a disconnect, resume after this revision.
     Continue(u64),
     Stop,
 }
@@ -29,7 +30,7 @@ pub enum StreamEnd {
     Compacted,
 }
 
-/// Follows a stream from a revision on, and resumes it after breaks.
+/// Follows a stream starting at a revision, and resumes it after disconnects.
 pub async fn follow_resumable<Q: StreamingCall>(
     client: &Client,
     action: &str,

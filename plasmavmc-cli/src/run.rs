@@ -16,7 +16,7 @@ use crate::{
     networks, operations, patch, vms, volume,
 };
 
-/// Commands of the server's own program, which people also look for here.
+/// Subcommands of `plasmavmc-server` that users may try here by mistake.
 const SERVER_COMMANDS: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
 
 /// The body of `main`. It is here so that the futures of all commands are compiled once, with this library.
@@ -69,10 +69,7 @@ fn with_tip(mut error: clap::Error) -> clap::Error {
         Some(ContextValue::String(typed)) if SERVER_COMMANDS.contains(&typed.as_str()) => typed.clone(),
         _ => return error,
     };
-    let tip = format!(
-        "this is a server command that must be run on the host: see 'plasmavmc-server {typed} \
-         --help'"
-    );
+    let tip = format!("this is a server command that must be run on the host: see 'plasmavmc-server {typed} --help'");
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }

@@ -33,9 +33,7 @@ struct PackageUpload<'a> {
 pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if !args.yes && !is_interactive() {
         return Err(Failure::Usage(
-            "an upgrade cannot be undone and requires confirmation, but no terminal is available: \
-             add --yes"
-                .to_owned(),
+            "an upgrade cannot be undone and requires confirmation, but no terminal is available: add --yes".to_owned(),
         ));
     }
     let file = tokio::fs::read(&args.file).await;
@@ -77,7 +75,7 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     }
 }
 
-/// Names the host at which an upgrade has ended, and whether that is still drained.
+/// An error that names the host on which the upgrade failed, and whether it is still drained.
 async fn failed_host(context: &Context, failure: &Failure) -> Option<Failure> {
     let Failure::Operation { operation } = failure else {
         return None;
@@ -152,7 +150,7 @@ impl PackageUpload<'_> {
                 data: data.to_vec(),
             });
         let chunks = stream::iter(chunks.collect::<Vec<_>>());
-        // The server answers after the whole file, which takes longer than a call usually may.
+        // The server responds only after the whole file, which exceeds the default call timeout.
         let channel = self
             .context
             .client
@@ -164,12 +162,12 @@ impl PackageUpload<'_> {
     }
 }
 
-/// Why a host does not take the package.
+/// The error for a failed package upload to a host.
 fn upload_error(host: &Host, failure: Failure) -> Failure {
     match failure {
         Failure::NoServerAvailable { .. } => upgrade_error(host, UNREACHABLE_MESSAGE),
         Failure::Rejected { action, mut answer } => {
-            // It only says that another host has answered.
+            // The reason only says that the call was forwarded.
             answer.reason.clear();
             Failure::Rejected { action, answer }
         }

@@ -1,7 +1,7 @@
-//! Which problems people are told of, and when.
+//! Which problems raise alerts, and when.
 //!
-//! A problem has a subject, such as a host, and is reported once after it has lasted some time, and once when it is over.
-//! Its text may change in between.
+//! A problem has a subject, such as a host. It is reported once after it has lasted some time, and once when it is
+//! resolved. Its text may change in between.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible;
 use crate::vms::visible::HostState;
 
-/// A pool is low with less than this part free, until it has somewhat more again.
+/// Hysteresis: a pool is low on space below the first percentage free, until it reaches the second.
 const LOW_SPACE_PERCENT: [u64; 2] = [15, 18];
 const MAX_CLOCK_SKEW_MS: u64 = 30_000;
 
-/// All problems now. `clocks` says how far the clocks of other hosts are from this one's.
+/// All current problems. `clocks` has the clock skew of the other hosts relative to this one.
 pub fn problems(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
@@ -99,21 +99,21 @@ fn vm_problem(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> O
     }
 }
 
-/// What to tell people now.
+/// The alerts to send now.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AlertChanges {
     pub fired: Vec<String>,
     pub resolved: Vec<String>,
-    /// What is open once they are told.
+    /// The open alerts after these are sent.
     pub open: BySubject<String>,
 }
 
-/// Since when each problem has lasted. A new leader begins anew.
+/// When each problem was first seen. Reset when the leader changes.
 #[derive(Debug, Default)]
 pub struct AlertTracker(BySubject<u64>);
 
 impl AlertTracker {
-    /// `None`: there is nothing to tell.
+    /// `None`: there is nothing to send.
     pub fn update(
         &mut self,
         problems: &BySubject<Problem>,

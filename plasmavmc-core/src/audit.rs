@@ -1,4 +1,4 @@
-//! Who did what: the calls that changed something, and those that were refused, as they are stored and told.
+//! The audit log: how mutating and denied calls are stored and displayed.
 
 use core::net::IpAddr;
 use std::mem;
@@ -14,8 +14,8 @@ pub struct AuditRecord {
     pub from: IpAddr,
     /// The method, such as `StopVm`.
     pub call: String,
-    /// What it is about: a VM by its name, anything else as the caller named it. Empty: the whole cluster, or the
-    /// request was refused unread.
+    /// The target: a VM by its name, anything else as the caller named it. Empty: the whole cluster, or the request was
+    /// denied before it was parsed.
     pub target: String,
     pub outcome: CallOutcome,
     /// 0: one call. Otherwise this many more calls like an earlier one.
@@ -32,7 +32,7 @@ pub enum CallOutcome {
     Error(String),
     /// The caller lacks a login or the permission.
     Refused(String),
-    /// The caller left before the answer. Something may have changed.
+    /// The caller disconnected before the response. Something may have changed.
     #[serde(rename = "unheard")]
     Abandoned,
 }
@@ -64,14 +64,15 @@ impl AuditRecord {
         may_have_changed && !self.accesses_guest() && !is_about_login
     }
 
-    /// Whether both are counted as one. Of strangers, only the address counts, because they can invent the rest.
+    /// Whether both are counted as one. For unauthenticated clients the call and target are ignored, because they can
+    /// vary them freely.
     fn is_duplicate_of(&self, other: &Self) -> bool {
         (&self.who, self.from) == (&other.who, other.from)
             && mem::discriminant(&self.outcome) == mem::discriminant(&other.outcome)
             && (self.who.is_empty() || (&self.call, &self.target) == (&other.call, &other.target))
     }
 
-    /// One line for people.
+    /// A human-readable line.
     pub fn text(&self) -> String {
         let who = match self.who.as_str() {
             "" => "unauthenticated client",
@@ -97,11 +98,11 @@ impl AuditRecord {
     }
 }
 
-/// The most kinds of repeated calls that are counted at the same time.
+/// The maximum number of distinct repeated calls tracked at a time.
 pub const MAX_TRACKED_CALLS: usize = 100;
 
-/// Counts calls that can be repeated without end: refused ones, errors, logins, and what enters guests. The first of each
-/// kind is stored at once, the others as one number. Changes are always stored.
+/// Aggregates calls that can be repeated without limit: denials, errors, logins and guest access. The first of each
+/// kind is stored immediately, the rest as a count. Changes are always stored.
 #[derive(Debug, Default)]
 pub struct AuditDeduplicator {
     tracked: Vec<AuditRecord>,
@@ -125,7 +126,7 @@ impl AuditDeduplicator {
         Some(record)
     }
 
-    /// What was repeated since the last time. The count begins again.
+    /// Returns the calls repeated since the last flush, and resets the counts.
     pub fn flush(&mut self) -> Vec<AuditRecord> {
         let mut repeated = mem::take(&mut self.tracked);
         repeated.retain(|record| record.repeats > 0);
@@ -173,8 +174,7 @@ mod tests {
         };
         check(
             stranger,
-            "unauthenticated client (10.0.0.5) called ListVms 7 more times, and was refused: it \
-             needs the role admin",
+            "unauthenticated client (10.0.0.5) called ListVms 7 more times, and was refused: it needs the role admin",
         );
     }
 

@@ -48,7 +48,7 @@ impl FilesystemSpace {
     }
 }
 
-/// Why a pool cannot take a copy that will grow by this many bytes. Completes a sentence that begins with the pool.
+/// Why a pool cannot hold a replica that will grow by this many bytes. Completes a sentence that begins with the pool.
 pub fn check_replica_space(space: FilesystemSpace, missing_bytes: u64) -> Option<String> {
     let needed = missing_bytes.saturating_add(space.resume_threshold_bytes());
     let (free_mb, needed_mb) = (space.free_bytes / MIB, needed.div_ceil(MIB));
@@ -69,7 +69,7 @@ pub enum VmSpaceStatus {
     /// Not known, or a write has just found that there is no space after all.
     Unknown,
     Enough,
-    /// Says which pool has how little space, for people.
+    /// A message with the pool and its free space.
     Low(String),
 }
 

@@ -17,9 +17,9 @@ use crate::vms::conditions::no_space_reason;
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// For programs: `vm.state`.
+    /// Machine-readable: `vm.state`.
     pub kind: &'static str,
-    /// For people.
+    /// Human-readable.
     pub text: String,
     pub vm: Option<VmId>,
     pub host: Option<HostId>,
@@ -202,9 +202,9 @@ fn agent_event(name: &str, before: Option<&VmStatus>, after: &VmStatus) -> Optio
     Some(Event::new("vm.agent", text))
 }
 
-/// Whether the loss of one host would now cost data.
+/// Reports a change of the in-sync set, and whether the data would now survive a host failure.
 fn replica_event(view: &ClusterView, vm: VmId, before: &ReplicaRecord, after: &ReplicaRecord) -> Option<Event> {
-    // The copy that a migration makes is no protection that anybody has asked for.
+    // Ignores the temporary replica of a migration: nobody requested it as protection.
     view.vms
         .get(&vm)?
         .record

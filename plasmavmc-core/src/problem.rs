@@ -1,10 +1,10 @@
-//! Something that people have to know of. [`crate::alerts`] decides when they are told.
+//! A problem that operators need to know about. [`crate::alerts`] decides when it is reported.
 
 use std::collections::BTreeMap;
 
-/// A server that restarts is back by then.
+/// Long enough for a server to restart.
 pub const SHORT_DELAY_MS: u64 = 10_000;
-/// What usually heals by itself gets this long.
+/// The delay for problems that usually resolve themselves.
 pub const LONG_DELAY_MS: u64 = 5 * 60_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

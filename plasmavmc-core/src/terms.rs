@@ -70,7 +70,7 @@ impl LeaseTerms {
     }
 }
 
-/// The most that its heartbeats have granted to a host, by the clock of that host.
+/// The latest deadlines that a host's heartbeats have granted it, by its own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GrantedDeadlines {
     runs_until_ms: u64,
@@ -94,7 +94,7 @@ impl GrantedDeadlines {
         }
     }
 
-    /// Records that a heartbeat with these terms counted.
+    /// Records that a heartbeat with these terms was committed.
     pub fn add(&mut self, sent_ms: u64, terms: LeaseTerms) {
         let until = |ms: u64| sent_ms.saturating_add(ms);
         self.runs_until_ms = self.runs_until_ms.max(until(terms.lease_ms));

@@ -43,7 +43,7 @@ pub enum CommitOutcome {
     Unknown,
 }
 
-/// What only one VM can have: its name, number, addresses and exposed ports.
+/// The entries that are unique to a VM: its name, number, addresses and exposed ports.
 fn reservations(record: &VmRecord) -> Vec<Entry> {
     let (vm, spec) = (record.id(), record.spec());
     let addresses = spec.nics.iter().filter_map(Nic::reserved_address);

@@ -71,7 +71,7 @@ pub struct ClusterConfig {
     /// New guests with cloud-init get these if none are given for them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<SshKey>,
-    /// The last replacement of the cluster's key.
+    /// The last rotation of the cluster's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_change: Option<KeyRotation>,
     /// How many VMs the controller migrates in an hour at most, to balance the hosts. `None`: it does not balance.
@@ -79,7 +79,7 @@ pub struct ClusterConfig {
     pub balance_per_hour: Option<NonZeroU32>,
 }
 
-/// How far a replacement of the cluster's key is: see [`crate::rekey`].
+/// The progress of a rotation of the cluster's key: see [`crate::rekey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRotation {
     /// The fingerprint of the new authority.
@@ -152,7 +152,7 @@ pub struct JoinTokenRecord {
     pub uses_left: u32,
 }
 
-/// Somebody who uses the cluster from elsewhere. Only a hash of the secret is stored.
+/// A remote user of the API. Only a hash of the secret is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub role: Role,
@@ -184,7 +184,7 @@ pub struct Login {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoginOwner {
-    /// The time tells it from a later user of the same name.
+    /// The creation time distinguishes it from a later user of the same name.
     User { name: UserName, created_at_ms: u64 },
     /// `root on NAME` or `host NAME`.
     Root(String),
@@ -193,7 +193,7 @@ pub enum LoginOwner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoginKind {
-    /// Calls are made with it.
+    /// Authenticates API calls.
     Browser,
     /// It is exchanged once for a new login.
     Link,
@@ -206,7 +206,7 @@ pub enum LoginKind {
 pub struct Alerts {
     pub webhook: Option<String>,
     pub mail: Option<MailConfig>,
-    /// The texts of the problems that were reported and are not over, by their subjects.
+    /// The texts of reported, unresolved problems, by subject.
     pub open: BTreeMap<String, String>,
     /// Why the last message did not arrive everywhere.
     pub problem: String,
@@ -221,7 +221,7 @@ pub struct MailConfig {
     pub to: Vec<String>,
 }
 
-/// The VMs with one label, and how much they may take together.
+/// The VMs with one label, and their combined quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserScope {
     pub key: LabelKey,
@@ -244,12 +244,12 @@ impl UserScope {
     }
 }
 
-/// What some VMs take, or may take at most. As a limit, 0 means that there is none.
+/// Resource usage of a set of VMs, or their quota. In a quota, 0 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QuotaAmounts {
     pub vms: u64,
     pub memory_mb: u64,
-    /// The sum of the wanted sizes of their disks.
+    /// The sum of the requested disk sizes.
     pub disk_mb: u64,
 }
 

@@ -51,13 +51,13 @@ pub struct VmView {
 }
 
 impl VmView {
-    /// Whether the VM is placed on this host, or is on its way there.
+    /// Whether the VM is placed on this host, or is migrating to it.
     pub fn involves_host(&self, host: HostId) -> bool {
         let is_placed = self.placement.as_ref().is_some_and(|at| at.value.host == host);
         is_placed || self.migration_to(host).is_some()
     }
 
-    /// The migration, unless the VM was placed anew since it began.
+    /// The migration, unless the VM's placement has changed since it began.
     pub fn current_migration(&self) -> Option<&Stored<Migration>> {
         let placement = self.placement.as_ref()?;
         let migration = self.migration.as_ref()?;
@@ -134,7 +134,7 @@ pub struct ClusterView {
     pub kept_disks: BTreeMap<VmId, Stored<KeptDisks>>,
     pub operations: BTreeMap<OperationId, Stored<Operation>>,
     pub decisions: BTreeMap<DecisionId, Stored<Decision>>,
-    /// Calls that were carried out.
+    /// Idempotency records of executed calls.
     pub requests: BTreeMap<RequestId, Stored<RequestRecord>>,
     pub tokens: BTreeMap<TokenId, Stored<JoinTokenRecord>>,
     pub users: BTreeMap<UserName, Stored<User>>,
@@ -173,7 +173,7 @@ impl ClusterView {
         change(&mut config.or_insert_with(|| Stored::new(ClusterConfig::default(), 1)).value);
     }
 
-    /// What is stored about one VM and all hosts, for a decision that must not hold up the whole view.
+    /// A copy of the data about one VM and all hosts, for a decision that must not keep the whole view locked.
     #[must_use]
     pub fn subset_for_vm(&self, vm: VmId) -> Self {
         Self {
@@ -260,8 +260,7 @@ impl ClusterView {
         }
     }
 
-    /// The network card that a host with these facts connects the VMs of a network to directly, because it does not
-    /// have the bridge.
+    /// The host NIC to which a network's VMs are attached directly, because the host lacks the bridge.
     pub fn direct_uplink<'a>(
         &self,
         host: &HostName,
@@ -317,15 +316,15 @@ pub struct HeartbeatAges {
     pub contact: ObserverContact,
 }
 
-/// How well the reader itself is in contact: the silence of a host proves nothing while the reader receives nothing.
+/// The reader's own connectivity: the silence of a host proves nothing while the reader receives nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ObserverContact {
     /// How long ago a majority confirmed that the reader leads; `None`: never.
     pub quorum_age_ms: Option<u64>,
     /// How long commits have arrived without a gap of more than two heartbeats.
     pub gapless_for_ms: u64,
-    /// How long the reader has received every commit when it was made. If a host has sent no heartbeat since then, the
-    /// reader's own notes only say that the last one was earlier.
+    /// How long the reader has been receiving all commits live. For a host without a heartbeat since then, this is only
+    /// a lower bound on its silence.
     pub listening_for_ms: u64,
     /// The lowest revision since which a running member process, the reader itself or another one, has received
     /// commits. Everything above it was committed while that process ran. `None`: unknown.
@@ -333,7 +332,7 @@ pub struct ObserverContact {
 }
 
 impl HeartbeatAges {
-    /// How many heartbeats may be missing before a host counts as doubtful.
+    /// How many heartbeats may be missed before a host is suspect.
     const MAX_MISSED_HEARTBEATS: u64 = 2;
 
     /// Whether a host that still counts as alive may be gone: its heartbeat is overdue, or none has arrived since the

@@ -63,7 +63,7 @@ pub fn join_refusals(refusals: &[PreflightError]) -> String {
     texts.join(" ")
 }
 
-/// The directory with the state of a TPM. It contains the id of the VM, like the names of its volumes, and is none of them.
+/// The name of the TPM state directory. It contains the VM's ID, like its volume names, but cannot collide with them.
 pub fn tpm_state_name(vm: VmId) -> String {
     format!("tpm.{vm}.state")
 }
@@ -102,7 +102,7 @@ impl DiskContext {
         })?
     }
 
-    /// Sees that the images of the cluster that the VM names are on this host.
+    /// Ensures that the cluster images that the VM references are on this host.
     pub async fn ensure_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
             if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
@@ -112,8 +112,8 @@ impl DiskContext {
         self.ensure_isos(spec).await
     }
 
-    /// Sees that the discs in the VM's CD-ROM drives are on this host. Others are copied when a disk is made from them,
-    /// but a disc may be chosen long after the first start.
+    /// Ensures that the ISOs in the VM's CD-ROM drives are on this host. Other images are copied when a disk is created
+    /// from them, but an ISO may be inserted long after the first start.
     pub async fn ensure_isos(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for cdrom in spec.cdroms.iter().filter(|cdrom| cdrom.iso.is_some()) {
             if let Some(DiskLocation::Volume { pool, volume }) = &cdrom.image {

@@ -1,6 +1,6 @@
-//! Who may change or open the files of a VM's disks on this host: one at a time.
+//! Per-VM locks for changing or opening disk files on this host.
 //!
-//! A program is told the names of all layers, and opens them a moment later. A seal or a merge in between would give
+//! A process is given the names of all layers, and opens them a moment later. A seal or a merge in between would give
 //! these names to other files.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ impl VmDiskLocks {
         lock
     }
 
-    /// Does not wait long: whoever has long work asks [`VmDiskLock::has_waiters`], and all steps have deadlines.
+    /// Does not wait long: long-running holders poll [`VmDiskLock::has_waiters`], and all steps have deadlines.
     pub async fn lock(&self, vm: VmId) -> VmDiskLock {
         VmDiskLock(self.mutex(vm).lock_owned().await)
     }

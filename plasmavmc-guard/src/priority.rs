@@ -1,24 +1,23 @@
-//! What this process may do before others: keep its memory, run first, be killed last.
+//! Raises the priority of this process: locked memory, real-time scheduling, and the lowest OOM score.
 //!
-//! A guard that is swapped out or waits for its turn while a host is overloaded acts late. Where the host does
-//! not permit one of these, the guard works all the same and says so in its status, so that whoever sets the
-//! times knows.
+//! A guard that is swapped out or starved of CPU on an overloaded host acts late. If the host denies one of these, the
+//! guard still works and reports it in its status, for whoever configures the timings.
 
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
 
-/// Why something could not be had; `None` when it could.
+/// Why each setting failed; `None` if it succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PriorityStatus {
     pub memory_not_locked: Option<String>,
     pub not_realtime: Option<String>,
 }
 
-/// Takes all there is to have. Everything is given back to children at their launch.
+/// Applies every setting that the host permits. They are reset for children at launch.
 pub fn elevate() -> PriorityStatus {
     raise_open_files();
-    // Lowest of all; who may not lower it keeps what it has.
+    // The lowest score. Without the privilege to lower it, the score stays unchanged.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
     PriorityStatus {
         memory_not_locked: lock_memory().err(),
@@ -28,7 +27,7 @@ pub fn elevate() -> PriorityStatus {
     }
 }
 
-/// Only where no limit applies: under one, a later allocation would fail, and the guard with it.
+/// Locks memory only if no limit applies: under a limit, a later allocation would fail and crash the guard.
 fn lock_memory() -> Result<(), String> {
     let unlimited = Rlimit {
         current: None,
@@ -39,14 +38,13 @@ fn lock_memory() -> Result<(), String> {
         && !is_exempt
     {
         return Err(format!(
-            "cannot raise the locked memory limit ({errno}): grant the guard CAP_IPC_LOCK or \
-             LimitMEMLOCK=infinity"
+            "cannot raise the locked memory limit ({errno}): grant the guard CAP_IPC_LOCK or LimitMEMLOCK=infinity"
         ));
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(|errno| format!("mlockall failed ({errno})"))
 }
 
-/// Two for a child, one for a client.
+/// Each child needs two descriptors, each client one.
 fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {

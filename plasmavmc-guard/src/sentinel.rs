@@ -26,25 +26,25 @@ use crate::process::{self, SELF_EXE};
 use crate::wire::socket::{self, ReceiveOutcome};
 use crate::{priority, sys};
 
-/// The word on the command line that makes this program a sentinel.
+/// The command-line argument that makes this program a sentinel.
 pub const COMMAND: &str = "stop-on-death";
 
 const DESCRIPTORS_PER_PACKET: usize = 200;
-/// What may be meant for the guard and must not end its sentinel with it.
+/// Signals that may be meant for the guard and must not terminate its sentinel too.
 const BLOCKED_SIGNALS: [i32; 3] = [
     signal_hook::consts::SIGHUP,
     signal_hook::consts::SIGINT,
     signal_hook::consts::SIGTERM,
 ];
 
-/// Keeps watch until the guard is gone.
+/// Waits until the guard exits, then stops its children.
 pub fn run() -> ExitCode {
-    // It acts for the guard, so it stands as the guard does: without, it acts all the same.
+    // The sentinel acts for the guard, so it takes the same priority. It also works without it.
     let _ = priority::elevate();
     let _ = rustix::process::setsid();
     let _ = sys::block_signals(&BLOCKED_SIGNALS);
     let guard = io::stdin();
-    // A guard that is gone already does not hear it, and what it sent still counts.
+    // Fails if the guard has already exited. The pidfds that it sent must still be handled.
     let _ = socket::send(&guard, b"ready", &[]);
     let mut children: Vec<OwnedFd> = Vec::new();
     loop {
@@ -55,23 +55,24 @@ pub fn run() -> ExitCode {
         }
     }
     for child in &children {
-        // One that is gone needs none.
+        // A child that has exited needs no signal.
         let _ = pidfd_send_signal(child, Signal::STOP);
     }
     ExitCode::SUCCESS
 }
 
-/// The guard's end of one.
+/// The guard's handle to a sentinel process.
 #[derive(Debug)]
 pub struct Sentinel {
-    /// What closes with the guard.
+    /// Closes when the guard exits.
     pub socket: OwnedFd,
     pub pidfd: OwnedFd,
-    /// It has said so: its program executes.
+    /// The sentinel has reported that it is running.
     pub is_ready: bool,
 }
 
-/// Starts one for these children. It holds all of them from here on: what it has not received yet waits for it.
+/// Starts a sentinel for these children. All are covered from now on: pidfds that it has not received yet are queued in
+/// the socket.
 pub fn start<'a>(children: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<Sentinel> {
     let (ours, theirs) = socket::pair()?;
     let children: Vec<BorrowedFd<'_>> = children.collect();
@@ -87,12 +88,12 @@ pub fn start<'a>(children: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<S
 }
 
 impl Sentinel {
-    /// Takes its word that it is ready, if that has come.
+    /// Reads the sentinel's ready message, if it has arrived.
     pub fn poll_ready(&mut self) {
         self.is_ready |= matches!(socket::receive(&self.socket), Ok(ReceiveOutcome::Packet { .. }));
     }
 
-    /// One more child for it to stop.
+    /// Adds a child for the sentinel to stop.
     pub fn watch(&self, child: &OwnedFd) -> io::Result<()> {
         Ok(socket::send(&self.socket, b"children", &[child.as_fd()])?)
     }

@@ -1,7 +1,6 @@
-//! Starting a guard in the background, so that any number of starters end up with exactly one.
+//! Starts a guard in the background. Any number of concurrent starts results in exactly one guard.
 //!
-//! Who starts does not matter, since the lock of the directory decides who stays. A starter waits until a guard
-//! answers, its own or another's.
+//! The directory's lock decides which guard stays. A caller waits until a guard answers, whoever started it.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -16,26 +15,26 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use crate::daemon::GuardOptions;
 use crate::wire::socket;
 
-/// The exit code of a guard whose directory another one holds.
+/// The exit code if another guard has locked the directory.
 pub const EXIT_LOCKED: u8 = 3;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const READY: &[u8] = b"ready\n";
 const LOG: &str = "guard.log";
-/// A log that grew beyond it is begun anew by the next start.
+/// A larger log is truncated at the next start.
 const MAX_LOG_BYTES: u64 = 1024 * 1024;
 
-/// Tells whoever started this guard that it listens, and lets go of standard output.
+/// Notifies the parent process that this guard is listening, and releases standard output.
 pub fn notify_ready() {
-    // A starter that is gone needs no word, and without /dev/null the pipe just stays.
+    // Errors are harmless: a parent that has exited needs no notification, and without /dev/null the pipe just stays
+    // open.
     let _ = io::stdout().write_all(READY).and_then(|()| io::stdout().flush());
     if let Ok(dev_null) = OpenOptions::new().write(true).open("/dev/null") {
         let _ = rustix::stdio::dup2_stdout(&dev_null);
     }
 }
 
-/// Returns when a guard serves the directory. The one started here, if any, is nobody's child any more when this
-/// process ends.
+/// Returns when a guard serves the directory. A guard started here is orphaned when this process exits.
 pub fn start(options: &GuardOptions) -> Result<()> {
     if socket::connect(&options.directory).is_ok() {
         return Ok(());
@@ -46,7 +45,7 @@ pub fn start(options: &GuardOptions) -> Result<()> {
     if wait_for_ready(stdout, deadline)? {
         return Ok(());
     }
-    // It ended, or closed its output to no purpose.
+    // The guard exited, or closed its output without becoming ready.
     let code = wait_for_exit(&mut guard, deadline)?;
     if code != Some(i32::from(EXIT_LOCKED)) {
         let log = options.directory.join(LOG);
@@ -75,13 +74,13 @@ fn spawn_guard(options: &GuardOptions) -> Result<Child> {
         command.arg("--leave-running");
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-    // What somebody's terminal or script has left open would stay so for as long as VMs run, with its locks, and have
-    // the numbers that belong to theirs.
+    // Descriptors inherited from a terminal or script would stay open, with their locks, as long as VMs run, and would
+    // occupy numbers that VMs need.
     crate::sys::close_on_exec_from(3)?;
     command.spawn().context("cannot start the guard")
 }
 
-/// `false` if it closed its output without saying so.
+/// `false` if the guard closed its output without reporting that it is ready.
 fn wait_for_ready(mut stdout: ChildStdout, deadline: Instant) -> Result<bool> {
     let left = deadline.saturating_duration_since(Instant::now());
     if !is_readable_within(&stdout, left)? {
@@ -106,7 +105,7 @@ fn wait_for_exit(guard: &mut Child, deadline: Instant) -> Result<Option<i32>> {
     Ok(guard.wait()?.code())
 }
 
-/// Another starter's guard holds the lock and will listen in a moment. Nothing can be waited for but time.
+/// A concurrently started guard holds the lock and will listen soon. There is no event to wait for, so this polls.
 fn wait_for_other_guard(options: &GuardOptions, deadline: Instant) -> Result<()> {
     while Instant::now() < deadline {
         match socket::connect(&options.directory) {

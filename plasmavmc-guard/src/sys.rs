@@ -1,4 +1,4 @@
-//! The few system calls that have no safe name anywhere. The only unsafe code of this crate.
+//! The few system calls that have no safe wrapper. The only unsafe code of this crate.
 //!
 //! None of them keeps a pointer after the call, and none touches an object that safe code owns in a way it
 //! could notice: they set a scheduling class, a signal mask and a flag on descriptors, replace the whole
@@ -13,7 +13,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
-/// Schedules this process before everything ordinary. Its children start out ordinary again.
+/// Gives this process real-time priority. Its children start with normal priority.
 pub fn schedule_round_robin() -> io::Result<()> {
     let parameter = libc::sched_param { sched_priority: 1 };
     let policy = libc::SCHED_RR | libc::SCHED_RESET_ON_FORK;
@@ -26,7 +26,7 @@ pub fn schedule_round_robin() -> io::Result<()> {
     }
 }
 
-/// Holds these signals back until [`unblock_signals`]; also across an exec.
+/// Blocks these signals until [`unblock_signals`], also across an exec.
 pub fn block_signals(signals: &[i32]) -> io::Result<()> {
     let mut set = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: sigemptyset initialises the set it is given; sigaddset is given that initialised set, and an
@@ -46,7 +46,7 @@ pub fn block_signals(signals: &[i32]) -> io::Result<()> {
     }
 }
 
-/// Lets all signals through that wait or come.
+/// Unblocks all signals, including pending ones.
 pub fn unblock_signals() -> io::Result<()> {
     let mut set = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: as above: the set is initialised by sigemptyset before it is read.
@@ -73,12 +73,12 @@ pub fn replace_program(program: &CStr, arguments: &[&CStr]) -> io::Error {
     io::Error::last_os_error()
 }
 
-/// The exit code of a process whose program could not be executed, as shells have it.
+/// The exit code after a failed exec, as in shells.
 pub const EXIT_EXEC_FAILED: u8 = 127;
 
-/// Starts a program with these three descriptors, an empty environment and nothing else of this process, and
-/// returns its pid at once. std's `Command` waits until the exec is done, and that may take as long as a disk
-/// likes; so whether the program could be executed is known from its end alone.
+/// Starts a program with these three descriptors, an empty environment and nothing else inherited, and returns its pid
+/// immediately. std's `Command` waits for the exec, which a disk can block indefinitely. So a failed exec only shows in
+/// the exit code.
 pub fn fork_and_execute(program: &CStr, arguments: &[CString], descriptors: [BorrowedFd<'_>; 3]) -> io::Result<i32> {
     let own_name = [program.as_ptr()];
     let arguments = arguments.iter().map(|argument| argument.as_ptr());

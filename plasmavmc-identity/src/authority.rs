@@ -98,7 +98,7 @@ impl Authority {
     /// Loads the authority from a directory of a host, if it is there.
     pub fn load(directory: &Path) -> Result<Option<Self>, IdentityError> {
         match Self::read(directory)? {
-            // It is just being replaced, or the host was stopped meanwhile.
+            // A rotation is in progress, or was interrupted.
             None => Self::read(&directory.join(NEXT_DIR)),
             found => Ok(found),
         }

@@ -1,7 +1,7 @@
-//! One line that leads to a cluster: `ID.SECRET.FINGERPRINT@SERVER,SERVER`.
+//! Invitations, one-line credentials for a cluster: `ID.SECRET.FINGERPRINT@SERVER,SERVER`.
 //!
-//! A new host gets one to join, and a person to log in. The fingerprint comes with it, so that the secret is never told
-//! to a stranger who answers in place of the cluster.
+//! A new host uses one to join, and a user to log in. It includes the CA fingerprint, so that the secret is never sent
+//! to an impostor.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,10 +49,11 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The way to a cluster. Its `Display` contains the secret: show it only to the person it is for.
+/// The credentials and addresses for reaching a cluster. Its `Display` contains the secret: show it only to its
+/// recipient.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invitation {
-    /// Whose secret this is: of a join token or of a user.
+    /// The id of the join token, or the name of the user.
     pub id: String,
     pub secret: Secret,
     pub authority: Fingerprint,
@@ -89,7 +90,7 @@ impl FromStr for Invitation {
             id: id.to_owned(),
             secret: Secret(secret.to_owned()),
             authority: authority.parse().map_err(|_| incomplete())?,
-            // What stands here instead of an address may be the secret, and errors are logged.
+            // The invalid address may be the secret, and errors are logged.
             servers: servers.map_err(|_| incomplete())?,
         })
     }

@@ -1,4 +1,4 @@
-//! The authorities that one host accepts while the key of the cluster is replaced.
+//! The CAs that one host trusts during a rotation of the cluster key.
 //!
 //! ```text
 //!   DIRECTORY         the one whose certificates this host shows
@@ -33,10 +33,10 @@ struct AuthoritySet {
 }
 
 impl Keyring {
-    /// Continues with what is in the directory. `active` was loaded from there.
+    /// Opens the keyring in a directory, from which the given active CA was loaded.
     pub fn open(directory: &Path, active: Authority, tls: HostTls) -> Result<Self, IdentityError> {
         if Authority::read(directory)?.is_none() {
-            // The host was stopped while it took the new one up.
+            // The host was stopped while it activated the new CA.
             active.save(directory)?;
         }
         let is_other = |other: &Authority| other.fingerprint() != active.fingerprint();
@@ -53,12 +53,12 @@ impl Keyring {
         })
     }
 
-    /// The authority whose certificates this host shows.
+    /// The CA whose certificates this host presents.
     pub fn active(&self) -> Authority {
         self.lock().keys.active.clone()
     }
 
-    /// Nobody else changes anything while the result exists.
+    /// Locks the keyring until the result is dropped.
     pub fn lock(&self) -> LockedKeyring<'_> {
         LockedKeyring {
             directory: &self.directory,
@@ -75,7 +75,7 @@ impl AuthoritySet {
     }
 }
 
-/// The authorities of a host, while they are looked at or changed.
+/// Exclusive access to the CAs of a host.
 #[derive(Debug)]
 pub struct LockedKeyring<'a> {
     directory: &'a Path,
@@ -96,10 +96,10 @@ impl LockedKeyring<'_> {
         self.keys.old.is_some()
     }
 
-    /// Also accepts this authority from now on. What an earlier replacement has left is dropped.
+    /// Also trusts this CA from now on. Leftovers of an earlier rotation are dropped.
     pub fn trust_next(&mut self, next: Authority) -> Result<(), IdentityError> {
         next.save(&self.directory.join(NEXT_DIR))?;
-        // Others may show certificates of it soon. So the new directory must survive a power loss.
+        // Other hosts may soon present its certificates, so the new directory must survive a power loss.
         let synced = fs::File::open(self.directory).and_then(|directory| directory.sync_all());
         synced.map_err(|source| IdentityError::Io {
             path: self.directory.to_owned(),
@@ -113,7 +113,7 @@ impl LockedKeyring<'_> {
         remove(&self.directory.join(OLD_DIR))
     }
 
-    /// Shows certificates of the next authority, and still accepts those of the present one.
+    /// Presents certificates of the next CA, and still trusts the previous one.
     pub fn activate_next(&mut self) -> Result<(), IdentityError> {
         let Some(next) = self.keys.next.clone() else {
             return Ok(());
@@ -129,7 +129,7 @@ impl LockedKeyring<'_> {
         remove(&self.directory.join(NEXT_DIR))
     }
 
-    /// Accepts only certificates of the authority that this host shows.
+    /// Trusts only the active CA from now on.
     pub fn drop_inactive(&mut self) -> Result<(), IdentityError> {
         remove_inactive_authorities(self.directory)?;
         self.replace_keys(AuthoritySet {
@@ -146,7 +146,7 @@ impl LockedKeyring<'_> {
     }
 }
 
-/// Removes all authorities from a directory but the one that its host shows.
+/// Removes all CAs from a directory except the active one.
 pub fn remove_inactive_authorities(directory: &Path) -> Result<(), IdentityError> {
     remove(&directory.join(NEXT_DIR))?;
     remove(&directory.join(OLD_DIR))

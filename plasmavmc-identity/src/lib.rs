@@ -1,4 +1,4 @@
-//! Who may speak with whom: the certificates of a cluster, and the texts by which hosts and people get to it.
+//! The certificates of a cluster, and the invitations with which hosts join and users log in.
 //!
 //! ```text
 //!   Authority      the cluster's own certificate authority; every host has it, so root on any host controls the cluster

@@ -1,11 +1,11 @@
-//! TLS as the cluster speaks it: version 1.3, with certificates of the cluster's own authority only.
+//! The cluster's TLS: version 1.3, with certificates of the cluster's own CA only.
 //!
 //! ```text
 //!   members   server <- server    both show a certificate
 //!   clients   server <- person    the server shows one; root on a host can show one, others log in
 //! ```
-//! The configurations of a host ask [`TrustStore`] at each connection, so that the key of the cluster can be replaced while
-//! everything runs. No session is resumed: that would skip this question.
+//! A host's configurations consult [`TrustStore`] for each connection, so that the cluster key can be rotated online.
+//! Session resumption is disabled because it would skip that check.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -87,7 +87,7 @@ impl Authority {
 }
 
 impl HostTls {
-    /// From now on, new connections show a certificate of the first authority, and accept those of all.
+    /// From now on, new connections present a certificate of the first CA, and trust all given CAs.
     pub(crate) fn trust(
         &self,
         active: &Authority,
@@ -116,7 +116,7 @@ struct TrustStore {
 
 #[derive(Debug, Clone)]
 struct TrustState {
-    /// The own certificate.
+    /// This host's certificate.
     certificate: Arc<CertifiedKey>,
     authorities: Vec<Fingerprint>,
     client_verifier: Arc<dyn ClientCertVerifier>,

@@ -93,7 +93,7 @@ impl GuardClient {
         matches!(socket::connect(&self.directory), Err(Errno::CONNREFUSED | Errno::NOENT))
     }
 
-    /// The process of the guard. `None`: there is none.
+    /// The PID of the guard, if one runs.
     pub async fn pid(&self) -> Result<Option<i32>, GuardClientError> {
         if self.is_gone() {
             return Ok(None);

@@ -1,12 +1,12 @@
-//! Seals and merges the layers of disks while a program of QEMU's has them open: the VM itself, or a storage daemon.
+//! Seals and merges the layers of disks while a QEMU process has them open: the VM itself, or a storage daemon.
 //!
 //! ```text
 //!   seal    create the overlay, add its nodes --> link VOLUME as the layer --> overlay becomes VOLUME --> QEMU switches
 //!   merge   QEMU commits a layer into the one below, and drops it --> the one below gets its name
 //! ```
-//! After every step, the files alone give all that the guest has written, so QEMU or the host may die at any time. If
-//! only the server dies, QEMU and the files may differ by one step. [`LayerChain::recover`] sees that, and comes before
-//! everything else. The caller sees to it that nobody else changes or opens the files meanwhile.
+//! After every step, the files contain all that the guest has written, so QEMU or the host may die at any time. If only
+//! the server dies, QEMU and the files may differ by one step. [`LayerChain::recover`] detects that, and runs before
+//! everything else. The caller ensures that nobody else changes or opens the files meanwhile.
 //!
 //! Must never: let QEMU write to a file that has a layer with data above it.
 
@@ -28,12 +28,12 @@ use crate::replicas::graph::BlockGraph;
 
 /// Every command here may have to wait for a disk.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a merge asks whether it may go on.
+/// How often a merge checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A merge that has not advanced for so long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A qcow2 image that was ever written is longer: it has three clusters, and one for each 4 TiB of its table.
+/// The size of a qcow2 file that was never written: three clusters, plus one table cluster for each 4 TiB.
 fn empty_image_bytes(size_mb: u64) -> u64 {
     (3 + size_mb.div_ceil(4 << 20).max(1)) * 64 * 1024
 }
@@ -56,7 +56,7 @@ pub enum LayerError {
     MergeFailed { disk: ShortName, problem: String },
 }
 
-/// Does work that may hang with a pool on a thread of its own.
+/// Runs I/O that may hang with a pool on a blocking thread.
 pub async fn blocking_io<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
 }
@@ -134,8 +134,8 @@ impl LayerChain {
         Ok(PreparedSeal(json!({ "type": "blockdev-snapshot", "data": nodes })))
     }
 
-    /// Merges the sealed layer above `layers[index]` into it. Gives up as soon as `should_cancel` says so, which does no harm:
-    /// the layer above still covers what has changed below. Returns whether it is done.
+    /// Merges the sealed layer above `layers[index]` into it. Cancels as soon as `should_cancel` returns true, which is
+    /// safe: the layer above still covers what has changed below. Returns whether the merge completed.
     pub async fn merge(
         &self,
         layers: &[VolumeLayer],
@@ -172,7 +172,7 @@ impl LayerChain {
     }
 }
 
-/// Lets the guest write to the new files of all these disks, from one moment on.
+/// Atomically switches the guest's writes to the new overlays of all these disks.
 pub async fn commit_seals(qmp: &Qmp, prepared: Vec<PreparedSeal>) -> Result<(), QmpError> {
     let actions: Vec<Value> = prepared.into_iter().map(|prepared| prepared.0).collect();
     let switched = qmp.execute_raw("transaction", json!({ "actions": actions }), COMMAND_TIMEOUT);
@@ -259,7 +259,7 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bo
     }
 }
 
-/// Ends the merge of a disk, and closes the layers that nobody uses.
+/// Cancels the merge of a disk, and closes unused layers.
 pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), LayerError> {
     await_merge(qmp, disk, || true).await?;
     let prefix = layer_prefix(disk);

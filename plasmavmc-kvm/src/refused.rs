@@ -222,8 +222,7 @@ impl PreflightReason {
             PreflightReason::SizeMismatch { .. } => "Specify the actual size, or resize the image first.".to_owned(),
             PreflightReason::WouldShrink { .. } => "Specify at least the current size.".to_owned(),
             PreflightReason::BackingMismatch { .. } => {
-                "If the disk is a clone of that image, specify the image as backing; otherwise \
-                 convert the disk."
+                "If the disk is a clone of that image, specify the image as backing; otherwise convert the disk."
                     .to_owned()
             }
             PreflightReason::BackingUnused { .. } => "Omit backing, or recreate the image as a clone.".to_owned(),

@@ -1,7 +1,7 @@
-//! Names and DHCP for guests of private networks: one dnsmasq for each network, at the address of its gateway.
+//! DNS and DHCP for guests of private networks: one dnsmasq for each network, at the address of its gateway.
 //!
-//! dnsmasq makes itself a daemon and goes on while the server does not run, as VMs do. A restarted server finds it by
-//! its pid file and keeps it, unless its configuration has changed.
+//! dnsmasq daemonizes and keeps running while the server is down, as VMs do. A restarted server finds it by its pid
+//! file and keeps it, unless its configuration has changed.
 //!
 //! Must never happen: a process that is not ours gets a signal.
 
@@ -32,8 +32,8 @@ fn directory_of(state: &Path, network: &PrivateNetwork) -> PathBuf {
 fn configuration(PrivateNet { name, network, .. }: &PrivateNet, mtu: u32, directory: &Path) -> String {
     let (bridge, gateway, directory) = (network.bridge(), network.gateway(), directory.display());
     let (subnet, netmask) = (network.subnet.network(), network.subnet.netmask());
-    // A guest that gets no router here uses that of its other networks. Without a way out, names of the world are of no
-    // use, and asking for them would be a way out.
+    // A guest that gets no router here uses that of its other networks. Without internet access, public names are
+    // useless, and upstream DNS queries would break the isolation.
     let (router, upstream) = if network.internet {
         (format!(",{gateway}"), "")
     } else {
@@ -164,7 +164,7 @@ async fn find_process(directory: &Path) -> Option<OwnedFd> {
         .parse()
         .ok()?;
     let process = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-    // The id may belong to another process by now. If it changes hands after this line, the descriptor is useless.
+    // The pid may have been reused by now. If it is reused after this line, the pidfd has no effect.
     let command = fs::read(format!("/proc/{pid}/cmdline")).await.ok()?;
     let own = conf_argument(directory);
     let mut arguments = command.split(|byte| *byte == 0);

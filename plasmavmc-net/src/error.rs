@@ -8,10 +8,7 @@ use plasmavmc_types::MacAddress;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    #[error(
-        "{program} is required for VM networking but was not found: install the Debian package \
-         {package}"
-    )]
+    #[error("{program} is required for VM networking but was not found: install the Debian package {package}")]
     ProgramMissing {
         program: &'static str,
         package: &'static str,
@@ -26,10 +23,7 @@ pub enum NetError {
     Failed { program: &'static str, message: String },
     #[error("{program} timed out after {} s", deadline.as_secs())]
     TimedOut { program: &'static str, deadline: Duration },
-    #[error(
-        "the MAC address {mac} is in use on this host, by another VM or by a QEMU process that is \
-         still exiting"
-    )]
+    #[error("the MAC address {mac} is in use on this host, by another VM or by a QEMU process that is still exiting")]
     AddressInUse { mac: MacAddress },
     #[error("unexpected output from {program}: its version may be too old or too new")]
     InvalidOutput {

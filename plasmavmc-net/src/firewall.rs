@@ -1,4 +1,4 @@
-//! Finds firewalls of this host that keep packets from VMs.
+//! Detects host firewalls that drop the traffic of VMs.
 //!
 //! A packet passes only if every table lets it pass, so no rule of ours can help. We never change the rules of others,
 //! but say what to change.
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// What is lost, by the hook that loses it, with the conditions under which packets have to pass.
+/// For each hook: the traffic that it could drop, and the match conditions that must be accepted.
 const REQUIRED_TRAFFIC: [(&str, &str, &[&str]); 2] = [
     (
         "input",
@@ -36,7 +36,7 @@ pub fn warnings(ruleset: &Value) -> Vec<String> {
     warnings
 }
 
-/// The same for VMs on bridges in the network of the hosts, if the kernel shows their packets to firewalls.
+/// The same for VMs on LAN bridges, if the kernel passes bridged packets through the firewall.
 pub fn bridge_warnings(ruleset: &Value, bridges: &BTreeSet<String>) -> Vec<String> {
     let mut warnings = Vec::new();
     for bridge in bridges {

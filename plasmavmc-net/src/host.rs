@@ -16,7 +16,8 @@ use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall};
 /// Contains 1 if firewalls see packets that only pass a bridge. Docker turns this on.
 const BRIDGES_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
-/// The network of this host, as far as it is ours. Everything happens in the network namespace of the calling thread.
+/// The part of this host's network that this crate manages. Everything happens in the network namespace of the calling
+/// thread.
 #[derive(Debug)]
 pub struct HostNetwork {
     state_dir: PathBuf,
@@ -33,12 +34,12 @@ impl HostNetwork {
         }
     }
 
-    /// Makes links, rules and name servers match. Call it before a VM gets its taps, after one has ended, and once a
-    /// minute: others may remove what was applied. `systemctl restart nftables`, for example, deletes all rules on the
-    /// host, and VMs would have no way out and could pretend to be others.
+    /// Reconciles links, rules and name servers. Call it before a VM gets its taps, after one has stopped, and once a
+    /// minute, because others may remove what was applied. `systemctl restart nftables`, for example, deletes all rules
+    /// on the host, so VMs would lose NAT and could spoof addresses.
     ///
-    /// Links that are as they should be stay as they are, also if an earlier server made them. The host forwards
-    /// the packets of guests while a network needs a way out.
+    /// Links that are already correct are kept, even if an earlier server created them. The host forwards guest packets
+    /// while a network needs NAT.
     pub async fn apply(&mut self, desired: &DesiredNetworks) -> Result<NetworkReport, NetError> {
         // After an error nobody knows what was done, so the next call counts as the first one again.
         let is_first = std::mem::replace(&mut self.is_first_apply, true);

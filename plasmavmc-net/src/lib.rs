@@ -8,7 +8,7 @@
 //!            +-- rules --> nft:        what guests may send; NAT; who may send into a tunnel
 //!            +-- names --> dnsmasq:    names and DHCP, one process for each private network
 //! ```
-//! A VM in the network of the hosts is on a bridge that people made, or directly on a network card (`direct`).
+//! A VM on the LAN is attached to a bridge that the administrator created, or directly to a network card (`direct`).
 //!
 //! Must never happen: a link, a rule or a process of somebody else is changed; a running VM loses its network because
 //! the server restarts; a guest sends a packet before the rules for it are loaded.
@@ -83,20 +83,20 @@ pub struct GuestNic {
     pub is_private: bool,
     /// The number of the private network, and the address in it. A VM that ends may have lost its address to another.
     pub address: Option<(u16, Ipv4Addr)>,
-    /// The most MiB per second in each direction.
+    /// The bandwidth limit in MiB per second, in each direction.
     pub bandwidth_mb: Option<NonZeroU64>,
     /// The only ports at which the guest accepts connections. `None`: all.
     pub ports: Option<AllowedPorts>,
 }
 
-/// What came of [`HostNetwork::apply`].
+/// The result of [`HostNetwork::apply`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkReport {
-    /// The largest packet that guests of private networks may send; 0 if this host has no private network.
+    /// The MTU for guests in private networks; 0 if this host has no private network.
     pub mtu: u32,
     /// The private networks and VLANs that this host cannot have, and why. No VM that needs one can start here.
     pub refused: BTreeMap<ShortName, String>,
-    /// What VMs have to do without, and the remedy.
+    /// What does not work for VMs, and the remedy.
     pub warnings: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The links of private networks: the commands for `ip` and `bridge` that turn what a host has into what is wanted.
+//! The links of private networks: the `ip` and `bridge` commands that turn the observed state into the desired state.
 //!
 //! ```text
 //!   guest --- tap ---+
@@ -8,8 +8,8 @@
 //! The tunnels learn behind which host a MAC address is. So hosts need to know only each other's addresses, and VMs
 //! reach each other while all servers are down.
 //!
-//! Must never happen: a bridge is removed that still has a guest, or that people made; a link that is as wanted is made
-//! again.
+//! Must never happen: a bridge is removed that still has a guest, or that the administrator created; a link that is
+//! already correct is recreated.
 
 mod vlans;
 
@@ -28,10 +28,10 @@ use crate::{DesiredNetworks, NetError};
 /// What VXLAN adds to each packet: headers of Ethernet, VXLAN, UDP and IP.
 const OVERHEAD_IPV4: u32 = 50;
 const OVERHEAD_IPV6: u32 = 70;
-/// All hosts have to use the same size, because a VM may move to any of them. Jumbo frames are therefore not used: one
-/// host without them would lose the large packets of all others.
+/// All hosts must use the same MTU, because a VM may move to any of them. So jumbo frames are not used: one host
+/// without them would drop the large packets of all others.
 const MAX_UNDERLAY_MTU: u32 = 1500;
-/// Routes to larger networks than this are ways to the world: VPNs split the default route in halves or quarters.
+/// Routes with a shorter prefix count as default routes: VPNs split the default route into halves or quarters.
 const MIN_ROUTE_PREFIX: u8 = 8;
 /// An entry with this address says where a tunnel sends frames for addresses that it has not learned yet.
 const FLOOD_MAC: &str = "00:00:00:00:00:00";
@@ -146,7 +146,7 @@ impl ObservedLinks {
         self.links.iter().find(|link| link.has_address(local))
     }
 
-    /// The largest packet that guests may send, so that it fits into a packet between hosts.
+    /// The guest MTU, such that an encapsulated packet fits the underlay.
     pub fn guest_mtu(&self, desired: &DesiredNetworks) -> u32 {
         let underlay = self.underlay(desired).map_or(MAX_UNDERLAY_MTU, |link| link.mtu);
         let overhead = match desired.local_address {
@@ -179,7 +179,7 @@ impl ObservedLinks {
         })
     }
 
-    /// What keeps VMs on this host from VMs on other hosts.
+    /// Problems that prevent VMs on this host from reaching VMs on other hosts.
     pub fn warnings(&self, desired: &DesiredNetworks) -> Vec<String> {
         let Some(local) = desired.local_address else {
             return Vec::new();
@@ -195,9 +195,8 @@ impl ObservedLinks {
         let mut peers = desired.private_networks.iter().flat_map(|network| &network.peers);
         if let Some(other) = peers.find(|peer| peer.is_ipv4() != local.is_ipv4()) {
             warnings.push(format!(
-                "this host has the address {local} and another has {other}: their VMs cannot \
-                 reach each other because private networks require the same IP version on all \
-                 hosts"
+                "this host has the address {local} and another has {other}: their VMs cannot reach each other because \
+                 private networks require the same IP version on all hosts"
             ));
         }
         warnings
@@ -220,7 +219,7 @@ impl ObservedLinks {
         bridges.collect()
     }
 
-    /// Our bridges that nobody wants any more, but that have to stay because of a VM that still runs.
+    /// Our bridges that are no longer desired but are still used by a running VM.
     pub fn leftover_bridges(&self, desired: &DesiredNetworks) -> BTreeSet<String> {
         let is_desired = |number| {
             desired
@@ -300,7 +299,7 @@ fn bridge_commands(network: &PrivateNetwork, mtu: u32, existing: Option<&Link>) 
             commands += &format!("address del {address}/{prefix} dev {bridge}\n");
         }
     }
-    // The size is set afterwards: one that is given to `link add` gets lost when the first port joins.
+    // The MTU is set afterwards: one that is passed to `link add` is lost when the first port joins.
     commands
         + &format!(
             "link set dev {bridge} mtu {mtu}\n\
@@ -313,8 +312,8 @@ fn tunnel_commands(network: &PrivateNetwork, local: IpAddr, exists: bool) -> Str
     let (bridge, tunnel, number) = (network.bridge(), tunnel(network), network.number);
     let mut commands = String::new();
     if !exists {
-        // Without `dev` the tunnel takes packets of 1500 bytes: guests that ignore the size of their network then get
-        // an answer that tells them, instead of silence.
+        // Without `dev` the tunnel has an MTU of 1500: guests that ignore their network's MTU then get an error reply
+        // instead of a silent drop.
         commands += &format!("link add name {tunnel} type vxlan id {number} local {local} ");
         commands += "dstport 4789 learning ttl 64\n";
     }
@@ -327,7 +326,7 @@ fn tunnel_commands(network: &PrivateNetwork, local: IpAddr, exists: bool) -> Str
         )
 }
 
-/// What the bridges and tunnels of this host know.
+/// Reads the forwarding database of this host's bridges and tunnels.
 pub async fn read_fdb() -> Result<Vec<FdbEntry>, NetError> {
     BRIDGE.read_json(&["-json", "fdb", "show"]).await
 }

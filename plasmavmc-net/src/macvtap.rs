@@ -45,7 +45,7 @@ pub struct Macvtap {
     pub tap: String,
     pub mac: MacAddress,
     pub queues: u16,
-    /// The most MiB per second in each direction.
+    /// The bandwidth limit in MiB per second, in each direction.
     pub bandwidth_mb: Option<NonZeroU64>,
     /// The only ports at which the guest accepts connections. `None`: all.
     pub ports: Option<AllowedPorts>,

@@ -1,7 +1,7 @@
 //! The rules for guests that accept connections only at some ports.
 //!
-//! They judge each packet alone, because many kernels cannot track connections on bridges. So connections also survive
-//! when a VM moves.
+//! The rules are stateless, because many kernels cannot track connections on bridges. So connections also survive a
+//! migration.
 
 use plasmavmc_types::AllowedPorts;
 

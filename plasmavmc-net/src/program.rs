@@ -107,8 +107,8 @@ impl Program {
     }
 }
 
-/// A start blocks for as long as a file that this process has open is on storage that hangs, so it gets a thread. That
-/// has to be a new one, which inherits the network namespace of the caller.
+/// Spawning blocks while any open file of this process is on hung storage, so it runs on its own thread. The thread
+/// must be new, to inherit the caller's network namespace.
 async fn start(mut command: Command) -> io::Result<tokio::process::Child> {
     let (runtime, (answer, child)) = (tokio::runtime::Handle::current(), tokio::sync::oneshot::channel());
     std::thread::Builder::new().name("launcher".to_owned()).spawn(move || {
@@ -121,7 +121,7 @@ async fn start(mut command: Command) -> io::Result<tokio::process::Child> {
 
 async fn write_stdin(stdin: Option<ChildStdin>, input: &str) {
     if let Some(mut stdin) = stdin {
-        // A program that refuses its input closes it early. Its complaint explains more than this error.
+        // A program that rejects its input closes it early. Its error output explains more than this error.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What NAT needs from a host, and what it must not give away: guests send with the address of their host.
+//! The IP forwarding that NAT needs, and what NAT must not expose: guests send with the address of their host.
 //!
 //! Forwarding is turned on for each link, never for the whole host. So `net.ipv4.ip_forward` keeps saying whether somebody
 //! else wants a router here. If nobody does, rules keep the host from forwarding between these links.
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const LINKS: &str = "/proc/sys/net/ipv4/conf";
-/// Names of links that get no answers for guests.
+/// Links that never receive replies for guests.
 const SKIPPED: [&str; 3] = ["all", "default", "lo"];
 const SKIPPED_PREFIXES: [&str; 5] = ["pv", "px", "pb", "veth", "tap"];
 const PRIVATE_PREFIX: &str = "pn";
@@ -56,7 +56,7 @@ fn is_private(link: &str) -> bool {
 }
 
 impl Routing {
-    /// `has_nat`: whether a private network here has a way out.
+    /// `has_nat`: whether a private network on this host has internet access.
     pub fn observe(state: &Path, has_nat: bool) -> Self {
         let ours = recorded_links(state);
         let is_needed = |link: &String| {
@@ -73,7 +73,7 @@ impl Routing {
         }
     }
 
-    /// Comes before the rules are loaded: turns off the links that these no longer cover.
+    /// Call before the rules are loaded: disables forwarding on the links that they no longer cover.
     pub fn disable_unused(&self, state: &Path) -> io::Result<()> {
         let before = recorded_links(state);
         for link in before
@@ -91,7 +91,7 @@ impl Routing {
         fs::write(list_file(state), Vec::from_iter(self.links.clone()).join("\n"))
     }
 
-    /// Comes after the rules and the bridges.
+    /// Call after the rules and the bridges are set up.
     pub fn enable_forwarding(&self) -> io::Result<()> {
         let links = all_links().filter(|link| self.links.contains(link) || is_private(link));
         links

@@ -4,9 +4,9 @@
 //! transaction, so at no time a part of the rules is missing. Our rules only drop: a packet that another table drops is
 //! lost anyway.
 //!
-//! Must never happen: a guest sends with the address of another one; anybody outside of a private network opens a
-//! connection into it; a host connects a VLAN to other networks, or its own networks to each other; a guest passes for its
-//! host at a file server.
+//! Must never happen: a guest spoofs the address of another; a connection is opened into a private network from
+//! outside; a host routes between a VLAN and other networks, or between its own networks; a guest impersonates its host
+//! at a file server.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -56,8 +56,8 @@ const ANTI_SPOOFING: &str = "    chain from_guest {
     }
 ";
 
-/// The file for `nft -f`. If nothing is wanted, it removes our tables. `leftovers` are bridges of ours that nobody
-/// wants any more, but that still have a VM.
+/// The file for `nft -f`. If the desired state is empty, it removes our tables. `leftovers` are our bridges that are no
+/// longer desired but still have a VM.
 pub fn rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
     let mut rules = RESET.to_owned();
     // Without a private network there is nothing to route, and the kernel need not track connections.
@@ -87,11 +87,11 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
         let ip = if first.is_ipv4() { "ip" } else { "ip6" };
         let hosts = list(&hosts);
         let numbers = list(desired.private_networks.iter().map(|network| network.network.number));
-        // A stranger's packets would reach the VMs. Other programs use this port too, so the rule looks at the number
-        // of the network, 96 bits behind the start of the UDP header.
+        // Packets from outside the cluster would reach the VMs. Other programs use this port too, so the rule matches
+        // the VNI, 96 bits after the start of the UDP header.
         input +=
             &format!("        udp dport 4789 @th,96,24 {{ {numbers} }} {ip} saddr != {{ {hosts} }} counter drop\n");
-        // What a guest sends to the world has the address of this host, which the other hosts trust.
+        // After NAT, a guest's packets have the address of this host, which the other hosts trust.
         forward += &format!("        udp dport 4789 {ip} daddr {{ {hosts} }} counter drop\n");
     }
     for private in &desired.private_networks {
@@ -154,8 +154,7 @@ fn block_transit(routing: &Routing) -> String {
     routing.links.iter().map(rule).collect()
 }
 
-/// Guests get names and addresses from their host. They must not reach the servers of the cluster, which control every
-/// VM.
+/// Guests get DNS and DHCP from their host. They must not reach the servers of the cluster, which control every VM.
 fn host_input_rules(bridge: &str) -> String {
     format!(
         "        iifname \"{bridge}\" ct state new tcp dport != 53 counter drop

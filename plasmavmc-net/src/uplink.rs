@@ -10,7 +10,7 @@ pub const ROUTES: &str = "/proc/thread-self/net/route";
 pub const LINKS: &str = "/sys/class/net";
 pub const ETHERNET: &str = "1";
 
-/// The network card to the other machines: the card of the best default route, among those that take VMs.
+/// The card of the best default route, among those that VMs can be attached to.
 pub fn uplink() -> Option<InterfaceName> {
     choose(&std::fs::read_to_string(ROUTES).ok()?, Path::new(LINKS))
 }

@@ -1,5 +1,5 @@
-//! Tells people of problems. The leader does it, and stores what it has told, so that the next one does not repeat it.
-//! Without a quorum there is no leader: then every server says so by itself.
+//! Sends alerts. The leader sends them and stores which it has sent, so that the next leader does not repeat them.
+//! Without a quorum there is no leader, and each server reports the quorum loss itself.
 //!
 //! A message is sent before it is stored. So it may arrive twice.
 
@@ -38,7 +38,7 @@ pub struct Alerter {
     pub tls: Arc<ClientConfig>,
 }
 
-/// What a leader remembers.
+/// In-memory state kept while this server is the leader.
 #[derive(Default)]
 struct AlertLeaderState {
     pending: AlertTracker,
@@ -72,7 +72,7 @@ impl Alerter {
         }
     }
 
-    /// `None`: nobody wants to be told.
+    /// `None` if no alert destination is configured.
     fn settings(&self) -> Option<Stored<Alerts>> {
         let settings = self.cache.read(|view| view.alerts.get(&SingletonId).cloned());
         settings.filter(|settings| settings.value.webhook.is_some() || settings.value.mail.is_some())
@@ -156,7 +156,7 @@ impl Alerter {
         }
     }
 
-    /// How far the clocks of the hosts that answer are from this one.
+    /// Returns the clock skew between this host and each reachable host.
     async fn measure_clock_skews(&self) -> BTreeMap<HostId, u64> {
         let members: Vec<(HostId, Address)> = self.cache.read(|view| {
             peers::members(view)

@@ -50,7 +50,8 @@ pub struct DiskWriter {
 }
 
 impl DiskTools {
-    /// Also returns the starts of the blocks that have data; with `newest`, of those that so many of the newest layers have.
+    /// Also returns the offsets of the blocks that have data; with `newest`, of those allocated in that many top
+    /// layers.
     async fn open(
         &self,
         disk: &Disk,
@@ -72,7 +73,7 @@ impl DiskTools {
         }
     }
 
-    /// Opens sealed layers. `newest`: only what so many of the newest ones have changed is of interest.
+    /// Opens sealed layers. `newest`: read only the changes in that many top layers.
     pub async fn read(
         &self,
         disk: &Disk,

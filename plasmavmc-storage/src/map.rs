@@ -26,7 +26,7 @@ pub struct Extent {
     pub zero: bool,
 }
 
-/// The size of a disk, and the starts of its blocks of `block_bytes` that overlap an extent which passes.
+/// The size of a disk, and the offsets of its blocks of `block_bytes` that overlap a matching extent.
 pub async fn blocks(
     mut qemu_img: Command,
     name: &str,

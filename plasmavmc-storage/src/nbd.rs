@@ -1,4 +1,4 @@
-//! A client for the protocol of network block devices, by which programs of QEMU's offer the content of a disk.
+//! An NBD client, for disks that QEMU and its tools export.
 
 use std::io;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
 
 const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-/// The current form of the protocol, and no padding.
+/// Fixed newstyle negotiation, without zero padding.
 const FLAGS: u32 = 3;
 const EXPORT_NAME: u32 = 1;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -73,7 +73,7 @@ impl NbdClient {
     async fn request(&mut self, command: u32, start: u64, length: usize, data: &[u8]) -> io::Result<()> {
         let mut request = REQUEST_MAGIC.to_be_bytes().to_vec();
         request.extend(command.to_be_bytes());
-        // It comes back with the reply.
+        // The request's cookie, which the reply echoes.
         request.extend(start.to_be_bytes());
         request.extend(start.to_be_bytes());
         request.extend((length as u32).to_be_bytes());

@@ -1,4 +1,4 @@
-//! Starts programs of QEMU's so that a flaw in them is not a flaw of this host.
+//! Sandboxes QEMU tools, so that a vulnerability in them does not compromise the host.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -38,7 +38,7 @@ pub(crate) async fn sandboxed_command(program: &Path, user: Option<(u32, u32)>, 
         None => {}
     }
     command.arg("--").arg(program);
-    // The environment of this process is not for strangers. The error messages are parsed, and only in English.
+    // Do not leak this process's environment. Error messages are parsed, so they must be in English.
     command.env_clear().env("LC_ALL", "C");
     if let Some(path) = std::env::var_os("PATH") {
         command.env("PATH", path);
@@ -46,7 +46,7 @@ pub(crate) async fn sandboxed_command(program: &Path, user: Option<(u32, u32)>, 
     command
 }
 
-/// Whether `unshare` works with these options. Containers often forbid a network of one's own.
+/// Whether `unshare` works with these options. Containers often forbid new network namespaces.
 async fn can_unshare(options: &[&str]) -> bool {
     let mut trial = Command::new("unshare");
     trial

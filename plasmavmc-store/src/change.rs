@@ -17,9 +17,9 @@ use crate::failpoint;
 use crate::write::{WriteError, commit, kv_key};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a change is decided while others change the same keys.
+/// The maximum number of attempts when other writers change the same keys.
 const MAX_ATTEMPTS: u32 = 12;
-/// How often a transaction is sent again that has not arrived.
+/// The maximum number of resends of a transaction that has not arrived.
 const MAX_RESENDS: u32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! The store with a stopwatch: how long commits take for their callers.
+//! A store wrapper that measures commit latency as callers see it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -17,7 +17,7 @@ use crate::Cache;
 /// How long to wait until the cache shows what a transaction was decided on. Usually it does already.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The store, for all code that writes.
+/// A store wrapper that preserves the fields of newer versions. All writers use it.
 #[derive(Debug)]
 pub struct ForwardCompatKv {
     kv: Arc<dyn Kv>,

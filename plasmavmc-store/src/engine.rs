@@ -29,7 +29,7 @@ use crate::change::{Store, StoreError};
 use crate::clock::wall_ms;
 use crate::{failpoint, task};
 
-/// Between two writes of the progress, and two attempts while the store is unavailable.
+/// The interval between progress writes, and between retries while the store is unavailable.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// A host opens its session a moment after the cluster was founded, and people paste several commands at once.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ impl Engine {
         }
     }
 
-    /// Takes over the operations that fall to this host, until the server stops. `work` carries one out.
+    /// Takes over the operations that this host is responsible for, until the server stops. `work` executes one.
     pub fn serve(&self, work: impl Fn(RunningOperation, Operation) -> BoxFuture<'static, ()> + Send + Sync + 'static) {
         let engine = self.clone();
         self.spawn(async move {

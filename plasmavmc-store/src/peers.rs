@@ -36,8 +36,8 @@ pub fn members(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &
     })
 }
 
-/// Calls a server. `tls` shows it that this one belongs to the same cluster. If it answers with a stream, that may last
-/// longer than `call_timeout`.
+/// Calls a server. `tls` proves that this one belongs to the same cluster. A streaming response may outlast the
+/// timeout.
 pub async fn call<T, F>(
     tls: &Arc<ClientConfig>,
     address: &Address,

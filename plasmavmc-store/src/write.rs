@@ -51,7 +51,7 @@ pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<Com
     Box::pin(commit_with_timeout(kv, transaction, COMMIT_TIMEOUT))
 }
 
-/// Commits, or reports after `timeout` that the outcome is unknown.
+/// Commits, or reports an unknown outcome after the timeout.
 pub async fn commit_with_timeout(
     kv: &dyn Kv,
     transaction: Transaction,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub enum Role {
     /// Sees VMs, hosts and events.
     Viewer,
-    /// Also creates, changes and uses VMs, but nothing that reaches into a host.
+    /// Also creates, changes and uses VMs, but may do nothing that gives access to a host.
     Operator,
     Admin,
 }

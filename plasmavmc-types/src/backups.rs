@@ -1,4 +1,4 @@
-//! Where backups go, and when.
+//! Backup targets, schedules and metadata.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ pub struct Repository {
     pub url: String,
     /// The password that everything in it is encrypted with.
     pub key: String,
-    /// For the server that has it.
+    /// Credentials for the repository's server.
     #[serde(default)]
     pub credentials: BTreeMap<String, String>,
 }
@@ -44,7 +44,7 @@ pub struct BackupTarget {
     pub repository: Repository,
     /// The cluster cannot delete anything there, and does not try to.
     pub is_append_only: bool,
-    /// Somebody has shown a copy of the key.
+    /// A user has proved that they have a copy of the key.
     pub is_key_confirmed: bool,
     /// When a host last began to free the space of deleted backups.
     pub pruned_at_ms: u64,
@@ -60,7 +60,7 @@ pub struct BackupTarget {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPlan {
     pub target: ShortName,
-    /// Empty: all that have the labels.
+    /// Empty: all VMs that match `labels`.
     pub vms: Vec<VmName>,
     /// The VMs that had these names when the plan was set. They stay in it if they are renamed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -72,7 +72,7 @@ pub struct BackupPlan {
     /// Such as `Europe/Berlin`. `None`: UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
-    /// A VM without a backup is not overdue before some time after this.
+    /// A VM without a backup gets a grace period from this time before it is overdue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at_ms: Option<u64>,
     pub keep: Retention,
@@ -94,7 +94,7 @@ impl BackupPlan {
     }
 }
 
-/// How many backups of a VM stay: the newest ones, and the last one of so many days, weeks, months and years.
+/// How many backups of a VM are kept: the newest N, and the last one of each of N days, weeks, months and years.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Retention {
     pub last: u32,
@@ -123,13 +123,13 @@ pub struct Backup {
     pub plan: String,
     pub consistency: String,
     pub created_at_ms: u64,
-    /// Of all blocks that are not empty.
+    /// The total size of all non-empty blocks.
     pub data_bytes: u64,
     /// What it has added to the repository.
     pub added_bytes: u64,
 }
 
-/// All of a backup but the content of its disks.
+/// Everything in a backup except the disk contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupManifest {
     pub backup: Backup,

@@ -54,7 +54,7 @@ pub enum EnvironmentObject {
     Image(ImageName),
 }
 
-/// A script that has succeeded in a guest, as it was then.
+/// A script that has succeeded in a guest, identified by its content at that time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CompletedScript {
     pub vm: VmId,

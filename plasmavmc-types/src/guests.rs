@@ -1,4 +1,4 @@
-//! What a guest says about itself through its agent. Nobody can rely on it, since the guest may say anything.
+//! What a guest reports about itself through its agent. Untrusted: the guest can report anything.
 
 use core::net::IpAddr;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ impl ReportedGuestInfo {
     pub const MAX_ERRORS: usize = 8;
     pub const MAX_ERROR_BYTES: usize = 512;
 
-    /// Whether the guest has said nothing yet.
+    /// Whether the guest has reported nothing yet.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

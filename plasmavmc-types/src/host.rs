@@ -39,15 +39,16 @@ pub enum DeparturePolicy {
     Stay,
 }
 
-/// Marks a host that is about to be switched off or rebooted. Its VMs power off but stay wanted on. The departure ends
-/// with the host instance that it names, so a host that comes back is an ordinary host again.
+/// Marks a host that is about to be shut down or rebooted. Its VMs power off, but their desired power state stays on.
+/// The departure applies only to the host instance that it names, so it ends when the host comes back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
     pub instance: InstanceNonce,
     pub leaving: DeparturePolicy,
     /// Deadline by the wall clock. VMs that still run then are killed.
     pub until_ms: u64,
-    /// Until this time, guests go on, and the controller migrates them. It writes 0 once none is left that can move.
+    /// Until this time, guests keep running while the controller migrates them. It writes 0 once no migratable VM is
+    /// left.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub migrate_until_ms: u64,
 }
@@ -252,12 +253,12 @@ pub struct PoolInfo {
     pub directory: PathBuf,
     pub free_mb: u64,
     pub size_mb: u64,
-    /// The host's settings say so. It counts as shared only once the host has checked that.
+    /// Configured as shared. The pool is treated as shared only after the host has verified that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_declared_shared: bool,
 }
 
-/// What guests can get of a host's processor.
+/// The CPU capabilities that a host offers to guests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Processor {
     /// The accelerator and the vendor, such as `kvm GenuineIntel`. Guests migrate only between hosts of one kind.
@@ -282,7 +283,7 @@ pub struct HostInfo {
     pub pool_places: BTreeMap<PoolName, PoolInfo>,
     /// Bridges a VM may be plugged into.
     pub bridges: Vec<BridgeName>,
-    /// The network card to the other machines, if VMs can be connected to it without a bridge.
+    /// The uplink NIC, if VMs can be attached to it without a bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uplink: Option<InterfaceName>,
     /// Configured pools that are unavailable now: not mounted, or their storage does not respond.

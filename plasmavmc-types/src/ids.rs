@@ -82,8 +82,8 @@ uuid_id!(
 );
 
 impl OperationId {
-    /// The id of an operation that the controller begins. It has no randomness, but begins only one for a VM at a
-    /// revision of the store.
+    /// A deterministic id for an operation that the controller starts. The controller has no randomness, but starts at
+    /// most one operation per VM and store revision.
     pub fn from_revision(vm: VmId, revision: u64) -> Self {
         // Any large odd number: it spreads the revision over all digits.
         const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
@@ -155,8 +155,8 @@ counter!(
     Epoch
 );
 counter!(
-    /// The number of a change of a VM's [`Copies`](crate::Copies). Copies and exports are named by the change that made
-    /// them, so no name is used twice.
+    /// The version of a VM's [`Copies`](crate::Copies). Replicas and exports are identified by the epoch that created
+    /// them, so no id is reused.
     ReplicaEpoch
 );
 impl ReplicaEpoch {
@@ -184,7 +184,7 @@ pub struct VmNumber(u32);
 
 impl VmNumber {
     pub const MIN: u32 = 1;
-    /// Nine digits: what people and other tools still handle.
+    /// Nine digits: the most that users and other tools handle well.
     pub const MAX: u32 = 999_999_999;
 
     pub fn new(number: u32) -> Result<Self, ValidationError> {

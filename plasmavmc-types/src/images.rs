@@ -39,10 +39,10 @@ checked_text!(
 );
 
 impl ImageName {
-    /// How the names of images begin that exist only while a VM is cloned.
+    /// The name prefix of temporary images, which exist only while a VM is cloned.
     pub const TEMPORARY_PREFIX: &'static str = "copy-";
 
-    /// The name of the temporary image that this item of a clone makes.
+    /// The name of the temporary image that this item of a clone workflow creates.
     pub fn temporary(item: OperationId) -> Self {
         Self::new(format!("{}op-{}", Self::TEMPORARY_PREFIX, item.as_uuid().simple()))
             .expect("hexadecimal digits are valid in a name")
@@ -75,7 +75,7 @@ impl ImageDigest {
         Self(bytes)
     }
 
-    /// How the names of the files of images begin.
+    /// The name prefix of image files.
     pub const VOLUME_PREFIX: &'static str = "image-";
 
     /// The name of the image's file in every pool.
@@ -131,7 +131,7 @@ pub struct Image {
     pub size_mb: u64,
     /// The size of the file.
     pub file_bytes: u64,
-    /// Where it came from, for people: an address, or the name of a file.
+    /// The origin, for display: a URL or a file name.
     pub source: String,
     /// The publisher's checksum of the file at `source`. If the publisher states another one, there is a newer image.
     #[serde(default)]

@@ -4,10 +4,10 @@
 
 use std::fmt;
 
-/// A request may have a mistake every few bytes, and the answer must not grow with them.
+/// A request may have a mistake every few bytes; this bounds the size of the response.
 const MAX_PROBLEMS: usize = 100;
 
-/// One thing that is wrong.
+/// A validation error in one field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldViolation {
     /// As the caller wrote it: `disks[1].size_mb`. Empty when the whole value is meant.
@@ -24,7 +24,7 @@ pub struct ValidationError {
 }
 
 impl ValidationError {
-    /// A value that is wrong as a whole.
+    /// An error about the value as a whole, not one of its fields.
     pub fn new(subject: &'static str, problem: impl Into<String>) -> Self {
         let problem = FieldViolation {
             field: String::new(),
@@ -72,7 +72,7 @@ pub struct Validator {
 }
 
 impl Validator {
-    /// Starts to check a `subject`, for example a `VM spec` or a `host name`.
+    /// Starts validating a value, for example a `VM spec` or a `host name`.
     pub fn new(subject: &'static str) -> Self {
         Self {
             subject,

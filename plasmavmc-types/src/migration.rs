@@ -1,4 +1,4 @@
-//! A live migration, as long as the VM still belongs to the host that it leaves.
+//! The record of a live migration, which exists while the VM still belongs to the source host.
 
 use std::num::NonZeroU64;
 
@@ -12,9 +12,9 @@ pub struct Migration {
     pub operation: OperationId,
     pub from: MigrationSide,
     pub to: MigrationSide,
-    /// Whether the destination needs a copy of the disks, because they are not in a shared pool.
+    /// Whether the destination needs a replica of the disks, because they are not in a shared pool.
     pub copies_disks: bool,
-    /// The most MiB of memory that are sent per second.
+    /// The limit of the memory transfer, in MiB per second.
     pub bandwidth_mb: Option<NonZeroU64>,
     /// Set once a QEMU at the destination waits for the memory.
     pub receiver: Option<MigrationReceiver>,
@@ -23,7 +23,7 @@ pub struct Migration {
 /// The source or the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationSide {
-    /// The VM's placement while it is there.
+    /// The VM's placement on this side.
     pub placement: Placement,
     /// The attempt of its QEMU.
     pub attempt: AttemptId,

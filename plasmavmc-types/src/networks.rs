@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::invalid::Validator;
 use crate::{BridgeName, HostName, ShortName, ValidationError, VlanId};
 
-/// Numbers of private networks. With the number of a network, the names of its interfaces stay short.
+/// The highest number of a private network. Interface names contain the number and must stay short.
 const MAX_NUMBER: u16 = 9999;
 const BRIDGE_PREFIX: &str = "pn";
 /// Fewer addresses leave no room for VMs, more are never needed.
@@ -26,14 +26,14 @@ pub struct Network {
     pub kind: NetworkKind,
 }
 
-/// How the VMs of a network reach each other and the world.
+/// How the VMs of a network reach each other and external networks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkKind {
     /// VMs are connected to the network of the hosts, as if plugged into the same switch.
     Lan(Lan),
-    /// The VMs have a network of their own across all hosts. They reach the world through their host, and nobody
-    /// outside reaches them.
+    /// An overlay network across all hosts. VMs reach external networks through NAT on their host, and are unreachable
+    /// from outside.
     Private(PrivateNetwork),
 }
 
@@ -48,8 +48,8 @@ pub struct Lan {
     /// Whether hosts that do not have the bridge connect VMs directly to their network card.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub direct: bool,
-    /// The VMs are in this VLAN of the cable at the bridge, and not on the bridge itself. On hosts that do not have the
-    /// bridge, they are in this VLAN of the card of the default route.
+    /// The VMs are in this VLAN on the bridge's uplink, not on the bridge itself. On hosts without the bridge, the NIC
+    /// of the default route is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<VlanId>,
 }
@@ -66,7 +66,7 @@ pub struct PrivateNetwork {
     /// Distinguishes the network on the wire and in the names of interfaces; unique in the cluster.
     pub number: u16,
     pub subnet: Ipv4Net,
-    /// Whether the VMs reach the world.
+    /// Whether the VMs can reach external networks.
     pub internet: bool,
 }
 
@@ -98,8 +98,7 @@ impl PrivateNetwork {
         });
         checks.require(subnet.network().is_private(), "subnet", || {
             format!(
-                "is {subnet}, which is not in one of the private ranges 10.0.0.0/8, 172.16.0.0/12 \
-                 and 192.168.0.0/16"
+                "is {subnet}, which is not in one of the private ranges 10.0.0.0/8, 172.16.0.0/12 and 192.168.0.0/16"
             )
         });
         checks.require(subnet.addr() == subnet.network(), "subnet", || {
@@ -126,7 +125,7 @@ impl PrivateNetwork {
         number.is_some_and(|number| number.parse::<u16>().is_ok())
     }
 
-    /// The address of each host in the network: the way out, and the name server.
+    /// The address of each host in the network: the default gateway and DNS server.
     pub fn gateway(&self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.subnet.network()) + 1)
     }
@@ -165,7 +164,8 @@ impl Network {
     }
 }
 
-/// Whether people made this bridge. Those of private networks and VLANs come and go with the VMs.
+/// Whether an administrator created this bridge. Those of private networks and VLANs are created and removed as VMs
+/// need them.
 pub fn is_unmanaged_bridge(bridge: &BridgeName) -> bool {
     !PrivateNetwork::is_private_bridge(bridge) && VlanId::from_link_name(bridge.as_str()).is_none()
 }

@@ -14,11 +14,11 @@ pub struct RestorePoints {
     pub snapshots: Vec<Snapshot>,
     /// By target. Only the repository knows all backups.
     pub backups: BTreeMap<ShortName, BackupState>,
-    /// This job seals the disks of the VM, which is off and waits for that.
+    /// The job that is sealing the disks of the stopped VM, which cannot start until then.
     pub sealing: Option<OperationId>,
-    /// The files that this job has prepared are the VM's disks from now on. It starts once they have their final names.
+    /// The job whose staged files now replace the VM's disks. The VM starts only after they are renamed.
     pub replacing: Option<OperationId>,
-    /// This job has switched the VM off to replace its disks. However it ends, the VM is started again.
+    /// The job that stopped the VM to replace its disks. The VM is restarted whatever the outcome.
     pub stopped_by: Option<OperationId>,
     /// What the last restore or revert has replaced. It is kept for a day.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -26,7 +26,7 @@ pub struct RestorePoints {
     /// The ids that this VM had before it was restored under a new one, oldest first. Their backups are its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub former_ids: Vec<VmId>,
-    /// Why hosts cannot merge the layers that nobody keeps.
+    /// Why hosts cannot merge unreferenced layers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub merge_problems: BTreeMap<HostId, String>,
 }
@@ -66,7 +66,7 @@ pub struct Snapshot {
     pub volumes: Vec<Volume>,
     /// Whether the replicas were sealed at the same moment.
     pub on_replicas: bool,
-    /// The hosts that have reported its layers. It counts only for those that still have the disks.
+    /// The hosts that have reported its layers. Valid only for hosts that still have the disks.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub hosts: BTreeSet<HostId>,
 }
@@ -92,7 +92,7 @@ impl Consistency {
         }
     }
 
-    /// For people.
+    /// A human-readable description.
     pub const fn description(self) -> &'static str {
         match self {
             Self::Frozen => "the guest's file systems were frozen",
@@ -107,25 +107,25 @@ impl Consistency {
 #[serde(default)]
 pub struct BackupState {
     pub last: Option<LastBackup>,
-    /// When each plan has made its last one.
+    /// The time of each plan's last backup.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub planned_at_ms: BTreeMap<ShortName, u64>,
-    /// Since the last success.
+    /// Set if a backup has failed since the last success.
     pub failure: Option<BackupFailure>,
     /// The newest backup that is known to boot.
     pub booted: Option<BootedBackup>,
-    /// Since the last test that succeeded.
+    /// Set if a test has failed since the last successful one.
     pub test_failure: Option<BackupFailure>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBackup {
-    /// In the repository.
+    /// The backup's id in the repository.
     pub id: String,
     pub created_at_ms: u64,
     /// The job that made it. Its layers stay sealed, so that the next backup reads only those above them.
     pub job: OperationId,
-    /// By the names of their disks. A name may belong to another volume later, which has a layer of this job as well.
+    /// Keyed by disk name. A name may later refer to another volume that also has a layer of this job.
     pub volumes: BTreeMap<String, crate::Volume>,
 }
 

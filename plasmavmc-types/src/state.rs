@@ -31,7 +31,7 @@ use crate::ValidationError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VmState {
-    /// Wanted, but on no host yet.
+    /// Should run, but is not placed on a host yet.
     Pending,
     /// Its host has claimed it; its guest does not execute yet.
     Starting,
@@ -44,7 +44,7 @@ pub enum VmState {
     /// No process exists.
     Stopped,
     Migrating,
-    /// Its host gave up; the status has the reason.
+    /// Its host has stopped retrying; the status has the reason.
     Failed,
     /// Its host has sent no heartbeat for too long.
     Unknown,

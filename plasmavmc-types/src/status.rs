@@ -120,9 +120,9 @@ pub enum AgentHealth {
 /// Something besides its state that a person should know about a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// For programs: `waiting-for-lock`.
+    /// Machine-readable: `waiting-for-lock`.
     pub name: ShortName,
-    /// For people.
+    /// Human-readable.
     pub text: String,
 }
 

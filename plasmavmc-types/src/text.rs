@@ -1,4 +1,4 @@
-//! Defines types for checked texts: names, words of command lines, ids that callers choose.
+//! Defines validated string types: names, command-line arguments, caller-chosen ids.
 //!
 //! Every value has passed its check, also if it comes through serde or `FromStr`.
 
@@ -68,8 +68,7 @@ pub(crate) fn check_identifier(text: &str, max_bytes: usize) -> Option<String> {
         Some(format!("has {} bytes, at most {max_bytes} are allowed", text.len()))
     } else if let Some(bad) = text.chars().find(|c| !is_inner(*c)) {
         Some(format!(
-            "{text:?} contains {bad:?}; only letters, digits, dots, hyphens and underscores are \
-             allowed"
+            "{text:?} contains {bad:?}; only letters, digits, dots, hyphens and underscores are allowed"
         ))
     } else if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         Some(format!("{text:?} must start with a letter or a digit"))

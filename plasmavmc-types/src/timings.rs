@@ -54,8 +54,8 @@ impl Timings {
         checks.finish(Self(fields))
     }
 
-    /// How many times longer than by default the store waits for its members: as many as a heartbeat has seconds, as far
-    /// as the lease has room for an election that long.
+    /// The multiplier for the store's default timeouts: the heartbeat interval in seconds, capped so that an election
+    /// still fits in the lease.
     pub fn store_timeout_factor(&self) -> u32 {
         let max_factor = (self.freeze_after_ms - 2 * self.heartbeat_ms) / ELECTION_MS;
         (self.heartbeat_ms / 1000).min(max_factor).clamp(1, 10) as u32

@@ -1,4 +1,4 @@
-//! VLANs: networks that share cables. A tag in each frame tells them apart.
+//! VLAN ids, and the names of their bridges and interfaces.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{BridgeName, ValidationError};
 
-/// The other numbers have special meanings in a tag.
+/// 0 and 4095 are reserved.
 const VALID_IDS: std::ops::RangeInclusive<u16> = 1..=4094;
 const BRIDGE_PREFIX: &str = "pb";
 const LINK_PREFIX: &str = "pl";

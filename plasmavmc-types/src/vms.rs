@@ -48,7 +48,7 @@ pub struct VmRecordFields {
 }
 
 impl VmRecordFields {
-    /// The first generation of a VM that is wanted on, without a creation time.
+    /// The first generation of a VM with desired power on, without a creation time.
     pub fn new(id: VmId, number: VmNumber, spec: VmSpec) -> Self {
         Self {
             id,
@@ -71,7 +71,7 @@ fn raw_volumes_of(spec: &VmSpec) -> BTreeSet<Volume> {
 }
 
 impl VmRecord {
-    /// A new VM that is wanted on, without a creation time.
+    /// A new VM with desired power on, without a creation time.
     pub fn create(id: VmId, number: VmNumber, spec: VmSpec) -> Result<Self, ValidationError> {
         Self::from_fields(VmRecordFields::new(id, number, spec))
     }
@@ -129,8 +129,8 @@ impl VmRecord {
         self.0.deleted
     }
 
-    /// The raw volumes that the guest can write, or ever could. They stay raw for life: the guest may have written a
-    /// qcow2 header, and QEMU would take that for its own.
+    /// The raw volumes that the guest can write, or ever could. They must stay raw: the guest may have written a qcow2
+    /// header, which QEMU would trust.
     pub fn raw_volumes(&self) -> BTreeSet<Volume> {
         &raw_volumes_of(self.spec()) | &self.0.former_raw_volumes
     }

@@ -9,10 +9,7 @@ pub enum KvError {
     EmptyKey,
     #[error("the key is too long: {bytes} bytes (limit: {limit})")]
     KeyTooLong { bytes: usize, limit: usize },
-    #[error(
-        "the value is too large: {bytes} bytes (limit: {limit}); keep large data elsewhere and \
-         store a reference"
-    )]
+    #[error("the value is too large: {bytes} bytes (limit: {limit}); keep large data elsewhere and store a reference")]
     ValueTooLarge { bytes: usize, limit: usize },
     #[error("the transaction has {ops} operations and comparisons (limit: {limit}); split it")]
     TxnTooManyOps { ops: usize, limit: usize },
@@ -43,10 +40,7 @@ pub enum KvError {
     Timeout { waited_ms: u64, reason: String },
     #[error("the outcome is unknown: {reason}; check the current state before retrying")]
     OutcomeUnknown { reason: String },
-    #[error(
-        "the disk of this member is full: {reason}; free up space and service resumes \
-         automatically"
-    )]
+    #[error("the disk of this member is full: {reason}; free up space and service resumes automatically")]
     DiskFull { reason: String },
     #[error("this member is unavailable: {reason}")]
     Unavailable { reason: String },

@@ -1,4 +1,4 @@
-//! The data types of the interface: keys, transactions, answers, events.
+//! The data types of the interface: keys, transactions, results, events.
 
 use bytes::Bytes;
 
@@ -32,7 +32,7 @@ pub enum Consistency {
     Stale,
 }
 
-/// The answer to a get.
+/// The result of a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetResult {
     /// The revision of the store that the answer reflects.
@@ -230,7 +230,7 @@ impl Txn {
     }
 }
 
-/// The answer to a transaction.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResult {
     /// All compares held and `success` ran.

@@ -17,8 +17,7 @@ pub enum OpenError {
     #[error("{} is damaged: {detail}; this member must be reseeded with a new ID", directory.display())]
     Corrupt { directory: PathBuf, detail: String },
     #[error(
-        "{} was rolled back: {evidence}; this member must not vote and must be reseeded with a \
-         new ID",
+        "{} was rolled back: {evidence}; this member must not vote and must be reseeded with a new ID",
         directory.display()
     )]
     RolledBack {
@@ -81,7 +80,7 @@ pub struct LogFailure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFailureKind {
-    /// The limit of disk space, quota or file size is reached. This goes away when there is room.
+    /// The limit of disk space, quota or file size is reached. Clears once space is available.
     DiskFull,
     /// An entry exceeds the limit of the log, which is a bug in the proposer.
     TooLarge,

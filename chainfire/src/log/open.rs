@@ -1,4 +1,4 @@
-//! Opens a log: checks everything before the member promises anything.
+//! Opens a log, and validates it before the member votes or acknowledges anything.
 
 use std::io;
 use std::path::{Path, PathBuf};

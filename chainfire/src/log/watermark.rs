@@ -43,7 +43,7 @@ pub struct DurablePosition {
 }
 
 impl DurablePosition {
-    /// What in `log` is older than this mark, if anything.
+    /// Returns evidence of a rollback if `log` is behind this position.
     pub fn regression(&self, log: &DurablePosition) -> Option<RollbackEvidence> {
         let regression =
             |what, found: String, durable: String| Some(RollbackEvidence::Regressed { what, found, durable });
@@ -147,7 +147,7 @@ impl Watermark {
         self.slot.mark
     }
 
-    /// How often the log was opened.
+    /// How many times the log has been opened.
     pub fn epoch(&self) -> u64 {
         self.slot.epoch
     }

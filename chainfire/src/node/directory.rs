@@ -32,8 +32,7 @@ pub enum DirectoryError {
     )]
     UnsupportedFormat { path: PathBuf, found: u32 },
     #[error(
-        "{path} does not contain a valid format version: the directory is damaged or is not a \
-         ChainFire data directory"
+        "{path} does not contain a valid format version: the directory is damaged or is not a ChainFire data directory"
     )]
     Format { path: PathBuf },
 }
@@ -49,7 +48,7 @@ impl DataDirectory {
     pub fn acquire(root: &Path) -> Result<(Self, Claim), DirectoryError> {
         let directory = Self { root: root.to_owned() };
         std::fs::create_dir_all(root).map_err(|source| directory.io_error(source))?;
-        // What is stored is for clients of the store, not for all users of this machine.
+        // Other local users must not be able to read the store.
         if let Err(error) = std::fs::set_permissions(root, std::fs::Permissions::from_mode(0o700)) {
             tracing::warn!(%error, directory = %root.display(), "the store may be readable by other users on this host");
         }

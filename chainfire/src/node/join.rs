@@ -1,4 +1,4 @@
-//! Joining a cluster: getting an id, founding the cluster, becoming a voter, and being found at another address.
+//! Joining a cluster: getting an id, bootstrapping, promotion to voter, and address changes.
 //!
 //! The joining member drives every step itself and may repeat any of them, so a crash on either side never leaves a
 //! step half done.
@@ -104,10 +104,10 @@ async fn send_member_add(address: &str, params: &JoinParams<'_>) -> Result<proto
         .map(tonic::Response::into_inner)
 }
 
-/// Completes what is left of joining: the founder founds the cluster, and a joining member becomes a voter. Also tells
-/// the others if this member has another address than before. Returns when that is done.
+/// Finishes joining: the first member bootstraps the cluster, and any other becomes a voter. Also announces a changed
+/// address. Returns when both are done.
 pub async fn finish_join(member: Arc<Member>, options: NodeOptions, identity_file: PathBuf) {
-    // At the same time, because the others cannot reach a member that has moved.
+    // Run concurrently, because the others cannot reach a member whose address has changed.
     tokio::join!(
         become_voter(&member, &options, &identity_file),
         announce_address(&member, &options.advertise)
@@ -176,7 +176,7 @@ async fn announce_address(member: &Member, address: &str) {
     }
 }
 
-/// Asks every other member, because one that has moved does not hear who leads.
+/// Tries every other member, because a member with a new address gets no messages from the leader.
 async fn request_address_change(member: &Member, address: &str) -> Result<(), Status> {
     let request = proto::MemberMoveRequest {
         cluster_id: member.cluster_id().to_owned(),

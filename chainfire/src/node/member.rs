@@ -56,7 +56,7 @@ impl fmt::Debug for Member {
     }
 }
 
-/// Why a member ended without a request to stop.
+/// Why a member stopped unexpectedly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberFailure {
     /// A write failed because the disk is full.
@@ -212,7 +212,7 @@ impl Member {
         &self.contact
     }
 
-    /// Whether the disk is too full for writes, or anything else says that another member should lead.
+    /// Whether another member should lead: the disk is full or slow, or the controller is stalled.
     pub fn is_unfit_to_lead(&self) -> bool {
         self.disk.check().is_err() || self.disk.is_slow() || self.contact.is_stalled()
     }
@@ -239,7 +239,7 @@ impl Member {
         Some((id, peer.address.clone()))
     }
 
-    /// Waits until the member ends without a request, and returns the reason.
+    /// Waits until the member stops unexpectedly, and returns the reason.
     pub(super) async fn wait_for_exit(&self) -> MemberFailure {
         tokio::select! {
             rollback = self.rollback_detector.detected() => MemberFailure::RolledBack(rollback.to_string()),

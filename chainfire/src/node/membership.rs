@@ -28,8 +28,7 @@ pub enum MembershipError {
     #[error("learner {id} has not caught up: {behind} entries behind; try again later")]
     Behind { id: MemberId, behind: u64 },
     #[error(
-        "refused: {change} would leave the voters {voters:?}, of which only {reachable:?} are \
-         reachable: no quorum"
+        "refused: {change} would leave the voters {voters:?}, of which only {reachable:?} are reachable: no quorum"
     )]
     NoQuorum {
         change: String,
@@ -40,10 +39,7 @@ pub enum MembershipError {
     LastVoter { id: MemberId },
     #[error("{address} belongs to voter {id}: remove or replace that member first")]
     AddressTaken { address: String, id: MemberId },
-    #[error(
-        "member {id} still responds at {address}: the member requesting the address change may be \
-         a clone"
-    )]
+    #[error("member {id} still responds at {address}: the member requesting the address change may be a clone")]
     OldAddressActive { id: MemberId, address: String },
     #[error("member {id} is unreachable at {address}")]
     Unreachable { id: MemberId, address: String },
@@ -223,7 +219,7 @@ pub async fn replace(member: &Member, dead: MemberId, learner: MemberId) -> Resu
     await_change(member.raft().change_membership(change, false)).await
 }
 
-/// Refuses a feature level if a member does not know it, or does not report which level it knows.
+/// Rejects a feature level unless every member reports that it supports it.
 pub async fn check_feature_level(member: &Member, level: u32) -> Result<(), MembershipError> {
     for (id, peer) in member.membership().nodes().filter(|(id, _)| **id != member.id()) {
         let known = supported_level(member, &peer.address).await;
@@ -311,7 +307,7 @@ async fn check_quorum(member: &Member, voters: &BTreeSet<MemberId>, change: &str
     })
 }
 
-/// Whether this member answers at this address. The one that asks does.
+/// Whether member `id` responds at `address`. Always true for the local member.
 async fn is_reachable_at(member: &Member, id: MemberId, address: Option<&str>) -> bool {
     if id == member.id() {
         return true;

@@ -70,7 +70,7 @@ pub struct NodeOptions {
 pub enum StartMode {
     /// Only resume the member that the directory already contains.
     Resume,
-    /// Found a new cluster with this member alone.
+    /// Bootstrap a new single-member cluster.
     Bootstrap,
     /// Join a cluster through any of these members.
     Join { via: Vec<String>, as_learner: bool },
@@ -135,8 +135,8 @@ impl Node {
         }
     }
 
-    /// Stretches the member's [`RaftTiming`] by this factor, also at later starts. The member reopens for that within seconds;
-    /// if all members are told at once, they do so one after the other.
+    /// Scales the member's [`RaftTiming`] by this factor, persistently. The member reopens within seconds to apply it;
+    /// if all members are changed at once, they reopen one at a time.
     pub fn set_timing_scale(&self, scale: u32) {
         self.inner
             .timing_scale

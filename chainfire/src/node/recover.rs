@@ -11,8 +11,8 @@
 //! not start until the recovery is run again, which completes it. The whole log is replayed, not only the entries known
 //! to be committed, because the last entries may have been acknowledged.
 //!
-//! What must never happen: the new cluster keeps the old cluster id or member id. What the lost members know and
-//! promised is not valid in the new cluster, and vice versa.
+//! What must never happen: the new cluster keeps the old cluster id or member id. The logs and votes of the lost
+//! members are not valid in the new cluster, and vice versa.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -72,7 +72,8 @@ impl Kv for RaftKv {
     async fn watch(&self, prefix: Key, from: Revision) -> Result<WatchStream, KvError> {
         self.node.options().limits.check_prefix(&prefix)?;
         let member = self.node.member()?;
-        // A lagging member must not start a watch for "now" in the past, and must not treat the present as the future.
+        // A lagging member must catch up first, or it would start a "from now" watch in the past, or reject an existing
+        // revision as a future one.
         if from == 0 || from > member.state().revision() + 1 {
             member.reads().linearize().await?;
         }

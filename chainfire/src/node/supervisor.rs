@@ -23,10 +23,10 @@ use crate::state::StateError;
 /// The pause before the next attempt to open a member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const TIMING_SCALE_FILE: &str = "pace.json";
-/// The time between two members that reopen with another pace.
+/// The delay between members that reopen to apply a new timing scale.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a member asks for a new id after others reported that it was set back, before it reopens its store. A
-/// majority that is available elects a leader much sooner.
+/// How long a member that was reported as rolled back asks for a new id before it reopens its store. An available
+/// majority elects a leader much sooner.
 const ROLLBACK_REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node cannot be started.
@@ -42,10 +42,7 @@ pub enum StartError {
     State(#[from] StateError),
     #[error("failed to start replication: {reason}")]
     Raft { reason: String },
-    #[error(
-        "{directory} does not belong to a cluster yet: create one with --init, or join one with \
-         --join HOST:PORT"
-    )]
+    #[error("{directory} does not belong to a cluster yet: create one with --init, or join one with --join HOST:PORT")]
     NoIdentity { directory: String },
     #[error("recovery of this directory is incomplete ({path}): run the recovery again")]
     RecoveryIncomplete { path: std::path::PathBuf },
@@ -131,7 +128,7 @@ pub async fn start(
         },
     });
     let stop = CancellationToken::new();
-    // Kept in a file, because a slow cluster may elect no leader at the default pace.
+    // Kept in a file, because a slow cluster may elect no leader with the default timings.
     let kept = identity::read::<u32>(&directory.root().join(TIMING_SCALE_FILE))
         .ok()
         .flatten();
@@ -231,8 +228,8 @@ impl Supervisor {
         self.options.timing.scaled(*self.timing_scale.borrow())
     }
 
-    /// Returns when the member has to reopen with another pace, which openraft reads only at its start. The leader is the
-    /// last to do so.
+    /// Returns when the member must reopen to apply new timings, which openraft reads only at startup. The leader
+    /// reopens last.
     async fn wait_for_timing_change(&self, member: &Member) {
         let mut pace = self.timing_scale.subscribe();
         loop {
@@ -294,7 +291,7 @@ impl Supervisor {
         Ok(identity)
     }
 
-    /// Runs a member until it ends. Returns the reason, or `None` after a requested stop, a re-seed or a change of pace.
+    /// Runs a member until it stops. Returns the reason, or `None` after a requested stop, a reseed or a timing change.
     async fn serve(&self, member: Arc<Member>) -> Option<KvError> {
         let join_task = tokio::spawn(join::finish_join(
             Arc::clone(&member),
@@ -347,9 +344,9 @@ impl Supervisor {
         }
     }
 
-    /// Sets the store aside and joins under a new id. If the store is only reported to be set back and no majority
-    /// grants a new id, the member reopens it: if the report is true, the others repeat it before this member promises
-    /// anything.
+    /// Quarantines the store and rejoins under a new id. If a rollback was only reported and no majority grants a new
+    /// id, the member reopens its store: if the report is true, the others repeat it before this member votes or
+    /// acknowledges anything.
     async fn reseed(&self, reason: &str, cause: ReseedCause) -> Result<(), StartError> {
         let known = identity::read::<KnownPeers>(&self.directory.peers())
             .ok()
@@ -370,9 +367,8 @@ impl Supervisor {
             .flatten();
         self.mark_down(KvError::Unavailable {
             reason: format!(
-                "its store cannot be trusted ({reason}); the member will be reseeded with a new \
-                 ID once a majority of members is reachable. If quorum is permanently lost, \
-                 recover one member as a new cluster"
+                "its store cannot be trusted ({reason}); the member will be reseeded with a new ID once a majority of \
+                 members is reachable. If quorum is permanently lost, recover one member as a new cluster"
             ),
         });
         let params = join::JoinParams {
@@ -409,7 +405,7 @@ impl Supervisor {
         }
     }
 
-    /// Waits until the disk has room, after a write failed for lack of it.
+    /// Waits for free disk space after a write failed for lack of it.
     async fn wait_for_space(&self) {
         self.disk.record_failed_write();
         while !self.stop.is_cancelled() {

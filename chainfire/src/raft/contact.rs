@@ -1,15 +1,14 @@
-//! Records when this member last heard from a leader, and to which candidates it promised its vote. Elections and
-//! pre-votes depend on this.
+//! Tracks the last leader contact and granted pre-votes. Elections and pre-votes depend on this.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// A member whose pulse has stopped for this long should not lead.
+/// A member whose controller has not ticked for this long should not lead.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The last contact with a leader and the last promise, on this machine's monotonic clock.
+/// The last leader contact and the last granted pre-vote, on this machine's monotonic clock.
 #[derive(Debug)]
 pub struct LeaderContact {
     last: Mutex<Instant>,
@@ -20,7 +19,8 @@ pub struct LeaderContact {
     campaigning: AtomicUsize,
     /// Whether this member, as the leader, is silent so that another member can be elected.
     stepping_down: AtomicUsize,
-    /// When the program that acts on this member's leadership last showed that it runs. `None`: there is no such program.
+    /// The last tick of the controller, the program that acts on this member's leadership. `None`: there is no
+    /// controller.
     controller_tick: Mutex<Option<Instant>>,
 }
 
@@ -42,7 +42,7 @@ impl Drop for CounterGuard<'_> {
 }
 
 impl Default for LeaderContact {
-    /// A member that has just started waits the usual time for a leader before it stands.
+    /// A member that has just started waits the normal time for a leader before it campaigns.
     fn default() -> Self {
         Self {
             last: Mutex::new(Instant::now()),
@@ -61,8 +61,8 @@ impl LeaderContact {
         *self.last.lock() = Instant::now();
     }
 
-    /// Records that the program which acts on this member's leadership runs. After the first call it has to call every
-    /// second, or this member leaves the lead to another.
+    /// Records that the controller is alive. After the first call it must be called every second, or this member gives
+    /// up leadership.
     pub fn controller_tick(&self) {
         *self.controller_tick.lock() = Some(Instant::now());
     }
@@ -73,12 +73,12 @@ impl LeaderContact {
             .is_some_and(|last| last.elapsed() > STALL_TIMEOUT)
     }
 
-    /// Records a promise to vote for a candidate. During this time, this member does not stand against it.
+    /// Records a granted pre-vote. This member does not campaign for `span`.
     pub fn record_pre_vote(&self, span: Duration) {
         *self.holdoff_until.lock() = Some(Instant::now() + span);
     }
 
-    /// Records that a vote for another member is being written to the disk. Until then, this member does not stand.
+    /// Records that a vote for another member is being written to disk. Meanwhile, this member does not campaign.
     pub fn begin_voting(&self) -> CounterGuard<'_> {
         CounterGuard::begin(&self.voting)
     }
@@ -87,7 +87,7 @@ impl LeaderContact {
         self.voting.load(Ordering::Acquire) > 0
     }
 
-    /// Records that this member stands for election. Until the outcome is known, it grants no pre-votes.
+    /// Records that this member is a candidate. Until the outcome is known, it grants no pre-votes.
     pub fn begin_campaign(&self) -> CounterGuard<'_> {
         CounterGuard::begin(&self.campaigning)
     }
@@ -105,7 +105,7 @@ impl LeaderContact {
         self.stepping_down.load(Ordering::Acquire) > 0
     }
 
-    /// The time left until the promise ends.
+    /// The time until this member may campaign again after granting a pre-vote.
     pub fn holdoff_remaining(&self) -> Option<Duration> {
         let left = self
             .holdoff_until

@@ -1,4 +1,4 @@
-//! Decides which member stands for election, and when. openraft 0.9 has no pre-vote and picks its election timeout once
+//! Decides which member starts an election, and when. openraft 0.9 has no pre-vote and picks its election timeout once
 //! per process, so its own elections are disabled and this module replaces them.
 //!
 //! ```text
@@ -10,12 +10,11 @@
 //!         └──────────── refused ◄──────────────┴────────────────────────────────┘            │
 //!         └──── no quorum for two leases, or no room on the disk and elsewhere there is: give way ◄──┘
 //! ```
-//! What must never happen: a member that was cut off or stopped returns and deposes a healthy leader; a leader that
-//! receives no responses, or whose disk is full, keeps its followers waiting by sending heartbeats; a member stands
-//! again while its last candidacy is still being written to the disk. Every candidacy and every vote is synced before
-//! it counts. If a disk needs a second for each, candidates that stand again four times a second would defeat each
-//! other forever. Therefore a member that promised its vote does not stand itself for a moment, and a candidate that
-//! failed doubles its wait.
+//! What must never happen: a partitioned or stopped member returns and deposes a healthy leader; a leader that receives
+//! no responses, or whose disk is full, keeps its followers waiting by sending heartbeats; a member campaigns again
+//! while its last candidacy is still being written to disk. Every candidacy and vote is synced before it counts. If
+//! each sync takes a second, candidates that campaign four times a second would defeat each other forever. So a member
+//! that granted a pre-vote briefly holds off, and a failed candidate doubles its wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,10 +38,10 @@ use crate::metrics::RaftMetrics;
 use crate::proto;
 use crate::types::{LogId, MemberId, Membership, Raft};
 
-/// How often a leader checks its quorum, and how often other members check whether they may stand.
+/// How often a leader checks its quorum, and other members check whether to campaign.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The task that stands for election.
+/// The task that starts elections.
 pub struct ElectionDriver {
     pub id: MemberId,
     pub raft: Raft,
@@ -54,7 +53,7 @@ pub struct ElectionDriver {
     pub metrics: Arc<RaftMetrics>,
 }
 
-/// The state of this member on which it bases its decision.
+/// The Raft state that election decisions are based on.
 struct ElectionState {
     state: ServerState,
     membership: Membership,
@@ -122,7 +121,7 @@ impl ElectionDriver {
         }
     }
 
-    /// The head start for members that are fit to lead.
+    /// An extra delay for a member that is unfit to lead, so that healthy members campaign first.
     fn unfit_delay(&self) -> Duration {
         match self.disk.check() {
             Ok(()) if !self.contact.is_stalled() => Duration::ZERO,
@@ -150,7 +149,7 @@ impl ElectionDriver {
         }
     }
 
-    /// Stands for election and waits for the outcome. Returns whether a leader is known before the timeout.
+    /// Starts an election and waits for the outcome. Returns whether a leader is known before the timeout.
     async fn campaign(&self, state: &ElectionState, failures: u32) -> bool {
         self.metrics.elections.inc();
         let _campaign = self.contact.begin_campaign();
@@ -169,8 +168,8 @@ impl ElectionDriver {
         term_saved && matches!(tokio::time::timeout(timeout, decided).await, Ok(Ok(_)))
     }
 
-    /// Makes the leader step aside if no quorum responds, or if its disk is full or slow or its controller stands still,
-    /// and another member could do better. Once the leader is silent, the others can elect a new one.
+    /// Steps down if no quorum responds, or if the disk is full or slow or the controller is stalled while another
+    /// member is healthy. Once the leader is silent, the others can elect a new one.
     async fn check_leadership(&self, state: &ElectionState) {
         let alone = state.membership.voter_ids().count() == 1;
         let quorum_responds = state
@@ -184,8 +183,7 @@ impl ElectionDriver {
             self.step_down("the leader cannot reach a quorum").await;
         } else if self.has_healthy_peer(state).await {
             self.step_down(
-                "the leader's disk is full or slow, or its controller is stalled, and another \
-                 member is healthy",
+                "the leader's disk is full or slow, or its controller is stalled, and another member is healthy",
             )
             .await;
         } else {
@@ -208,7 +206,7 @@ impl ElectionDriver {
         tokio::time::sleep(self.timing.lease).await;
     }
 
-    /// Whether another voter responds that has enough room on its disk for writes.
+    /// Whether another voter responds and is fit to lead.
     async fn has_healthy_peer(&self, state: &ElectionState) -> bool {
         let mut replies = self.request_pre_votes(state, None);
         while let Some((_, answer)) = replies.next().await {
@@ -238,7 +236,7 @@ impl ElectionDriver {
             .collect()
     }
 
-    /// Pre-votes are not stored. A member that grants one does not stand against this member for a moment.
+    /// Pre-votes are not stored. A member that grants one briefly holds off its own campaign.
     async fn quorum_would_vote(&self, state: &ElectionState) -> bool {
         let Ok(LogState { last_log_id: last, .. }) = self.log.clone().get_log_state().await else {
             return false;

@@ -208,7 +208,7 @@ impl Proposer {
         }
     }
 
-    /// Gets a batch decided by the current leader.
+    /// Commits a batch through the current leader.
     async fn commit_batch(
         &self,
         commands: Vec<proto::Command>,
@@ -328,7 +328,7 @@ impl Proposer {
 /// The result of one attempt to propose a batch.
 enum ProposalOutcome {
     Final(Result<Vec<CommandResult>, KvError>),
-    /// The batch was certainly not carried out.
+    /// The batch was definitely not applied, so it can be retried.
     NotAccepted(String),
 }
 

@@ -15,9 +15,9 @@
 //! it receives different entries at positions that it has already applied, and is re-seeded, so that all members agree
 //! again. The same holds if the members that know more leave before any other returns.
 //!
-//! A report that a member was set back may be wrong, because the sender is broken or hostile. If no majority is
-//! available to give the member a new id, the member reopens its store. If the report is true, the others repeat it
-//! before the member promises anything.
+//! A rollback report may be wrong, because the sender is broken or hostile. If no majority is available to give the
+//! member a new id, the member reopens its store. If the report is true, the others repeat it before the member votes
+//! or acknowledges anything.
 //!
 //! What must never happen: a member is refused although it has everything that it ever acknowledged. Therefore only
 //! committed entries record these positions, and only synced positions are recorded.
@@ -89,13 +89,13 @@ impl RollbackDetector {
         }
     }
 
-    /// Waits until this member is found to be set back.
+    /// Waits until a rollback is detected.
     pub async fn detected(&self) -> &RollbackError {
         self.detected.wait().await
     }
 }
 
-/// Whether a member still has what others know it once had.
+/// Checks that the log still reaches the position that other members recorded for it.
 fn check_not_truncated(last: Option<LogId>, must_have: Option<LogId>) -> Result<(), RollbackError> {
     match must_have {
         Some(had) if last < Some(had) => Err(RollbackError::Local { had, last }),

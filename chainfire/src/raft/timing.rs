@@ -58,7 +58,7 @@ impl RaftTiming {
         span * (1 << failures.min(MAX_DOUBLINGS))
     }
 
-    /// How long a member does not stand after it promised its vote to another.
+    /// How long a member does not campaign after granting a pre-vote.
     pub fn pre_vote_holdoff(&self) -> Duration {
         self.vote_timeout * 2
     }

@@ -286,8 +286,7 @@ impl cluster_server::Cluster for ClusterService {
         };
         if request.level > FEATURE_LEVEL {
             return Err(Status::failed_precondition(format!(
-                "the leader supports feature levels up to {FEATURE_LEVEL}: upgrade every member \
-                 first"
+                "the leader supports feature levels up to {FEATURE_LEVEL}: upgrade every member first"
             )));
         }
         membership::check_feature_level(&member, request.level)

@@ -75,8 +75,8 @@ impl Connections {
         Self { limit, open }
     }
 
-    /// Admits a new connection. `None` if there is no room for its address, and all connections that could make some have
-    /// active calls.
+    /// Admits a new connection. `None` if a limit is reached and every connection that could be evicted has active
+    /// calls.
     pub fn admit(&mut self, from: IpAddr, shutdown: &CancellationToken) -> Option<Arc<Connection>> {
         let (from, share) = (client_network(from), (self.limit / 2).max(MIN_PER_ADDRESS));
         if self.open.len() >= share.min(self.limit) {

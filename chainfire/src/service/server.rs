@@ -1,8 +1,8 @@
 //! All services of a member on one port: gRPC, health, reflection (v1 and v1alpha) and, for plain HTTP,
 //! `/metrics`.
 //!
-//! The threads of replication accept the connections, and keep those of other members. All others go to the threads of
-//! clients. So no heartbeat waits behind the calls of clients, not even on a new connection.
+//! The replication runtime accepts connections and serves those of other members. All others go to the client runtime,
+//! so no heartbeat waits behind client calls, even on a new connection.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -5,8 +5,8 @@
 //!                 (a descriptor)              |
 //!                                             +--> closed: at its deadline, and sooner if others wait
 //! ```
-//! Each address has a share of the turns, and addresses with few connections have turns of their own. So a flood delays only
-//! those who come from the same address.
+//! Each address has a share of the permits, and some permits are reserved for addresses with few connections. So a
+//! flood delays only clients at the same address.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
@@ -25,20 +25,21 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::connections::Connection;
 use crate::transport::client_network;
 
-/// How many are served at a time.
+/// How many unauthenticated connections are served concurrently.
 const PERMITS: usize = 32;
 const PERMITS_PER_ADDRESS: usize = 16;
-/// How many more are served from addresses that have at most `RESERVED_PER_ADDRESS` connections.
+/// Additional permits for addresses that have at most `RESERVED_PER_ADDRESS` connections.
 const RESERVED_PERMITS: usize = 64;
 const RESERVED_PER_ADDRESS: usize = 2;
-/// How many may wait. Beyond half of the total, only addresses within their share of the turns get in.
+/// Once the queue is half full, only addresses within their share of the permits are admitted.
 const MAX_QUEUED: usize = 4096;
 const MAX_QUEUED_PER_ADDRESS: usize = 512;
 const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 const CONTENDED_AUTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// For the calls that are active at the timeout.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A turn without authentication lasts at least this long, which limits the rate of handshakes and refused calls.
+/// A connection that never authenticates holds its permit at least this long, which limits the rate of handshakes and
+/// refused calls.
 const MIN_PERMIT_HOLD: Duration = Duration::from_millis(500);
 /// After so many calls or bytes, a connection is read again only once it has authenticated.
 pub const MAX_CALLS: usize = 64;
@@ -100,7 +101,7 @@ impl QueueTicket {
         self.reserved.as_ref().unwrap_or(&self.global)
     }
 
-    /// Serves a connection in its turn, until it ends or has taken too long to authenticate.
+    /// Waits for a permit, then serves the connection until it ends or authentication times out.
     pub async fn serve<F: Future<Output = ()>>(self, connection: &Connection, serve: impl FnOnce() -> F) {
         let permit = async { (self.per_address.acquire().await, self.permits().acquire().await) };
         let Some(permit) = connection.close.run_until_cancelled(permit).await else {
@@ -139,7 +140,7 @@ impl QueueTicket {
     }
 }
 
-/// The stream of a connection. Until that has authenticated, it is read in small pieces, and only within the budget.
+/// A connection's stream. Before authentication it is read in small chunks, and only within the budget.
 pub struct BudgetedStream<S> {
     stream: S,
     budget: Option<ReadBudget>,

@@ -18,7 +18,7 @@ use crate::proto;
 use crate::types::{CommandResult, LogId, StoredMembership};
 use crate::wire;
 
-/// How many allotted member ids are kept for repeated requests.
+/// How many allocated member ids are remembered for retried requests.
 const MAX_ALLOCATED_IDS: usize = 64;
 /// The number of keys that a prefix delete reads at a time.
 const DELETE_CHUNK: usize = 512;
@@ -29,10 +29,7 @@ const DELETE_CHUNK: usize = 512;
 pub enum ApplyError {
     #[error(transparent)]
     Base(#[from] BaseError),
-    #[error(
-        "the cluster uses feature level {level}, this version supports up to {FEATURE_LEVEL}: \
-         upgrade this member"
-    )]
+    #[error("the cluster uses feature level {level}, this version supports up to {FEATURE_LEVEL}: upgrade this member")]
     UnsupportedFeatureLevel { level: u32 },
 }
 
@@ -48,8 +45,7 @@ pub fn check_commands(commands: &[proto::Command]) -> Result<(), KvError> {
                 if *level > FEATURE_LEVEL =>
             {
                 return refused(format!(
-                    "feature level {level} is not supported: the leader supports up to \
-                     {FEATURE_LEVEL}"
+                    "feature level {level} is not supported: the leader supports up to {FEATURE_LEVEL}"
                 ));
             }
             Some(_) => {}

@@ -15,7 +15,7 @@ pub struct ClusterMeta {
     pub cluster_id: String,
     pub feature_level: u32,
     pub next_member_id: u64,
-    /// The most recently allotted member ids, by request.
+    /// The most recently allocated member ids, by request.
     pub allocated_ids: VecDeque<(String, u64)>,
     pub membership: StoredMembership,
 }

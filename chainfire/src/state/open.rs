@@ -41,10 +41,7 @@ pub enum StateError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error(
-        "the applied state is lost ({reason}) and the log has been compacted, so it cannot be \
-         replayed"
-    )]
+    #[error("the applied state is lost ({reason}) and the log has been compacted, so it cannot be replayed")]
     NeedsReseed { reason: String },
 }
 

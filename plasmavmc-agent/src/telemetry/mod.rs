@@ -24,7 +24,7 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Looks at the processors once, because otherwise the first report would be about the whole time since the boot.
+    /// Samples the CPU times once, because otherwise the first report would cover the whole time since boot.
     pub fn new() -> Self {
         let mut collector = Self::default();
         let cpu_times = collector.read("/proc/stat", parse::cpu_times);

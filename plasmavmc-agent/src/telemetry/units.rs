@@ -35,7 +35,7 @@ impl UnitMonitor {
         match child.try_wait() {
             Ok(None) => {
                 if self.queried_at.is_some_and(|at| at.elapsed() >= QUERY_TIMEOUT) {
-                    // A later look collects it.
+                    // A later poll reaps it.
                     let _ = child.kill();
                 }
                 self.pending_query = Some(child);

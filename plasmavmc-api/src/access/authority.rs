@@ -1,11 +1,11 @@
-//! What has to wait while the key of the cluster is replaced.
+//! Blocks some calls during a rotation of the cluster's key.
 
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{KeyRotationStep, SingletonId};
 
 use crate::ClusterError;
 
-/// Refuses what would give the key of the cluster to a host, or its fingerprint to a user, while it is replaced.
+/// Fails during a key rotation. For calls that give the cluster's key to a host, or its fingerprint to a user.
 pub fn check_no_key_rotation(view: &ClusterView) -> Result<(), ClusterError> {
     let change = view
         .config

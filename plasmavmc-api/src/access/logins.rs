@@ -31,15 +31,15 @@ use crate::caller::{BrowserLogin, Identity};
 use crate::error::{ApiError, BrowserLoginError};
 
 const PASSWORD_LENGTH: std::ops::RangeInclusive<usize> = 8..=256;
-/// One address may try so many wrong passwords in this time.
+/// The limit on wrong passwords from one address within the window.
 const MAX_ATTEMPTS_PER_ADDRESS: u32 = 10;
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
-/// All addresses together may try so many for one user. It is more, so that one address cannot lock a user out.
+/// The limit for one user from all addresses together. It is higher, so that one address cannot lock a user out.
 const MAX_ATTEMPTS_PER_USER: u32 = 3 * MAX_ATTEMPTS_PER_ADDRESS;
-/// So many addresses and users are counted. More are refused, until the time of some is over.
+/// The maximum number of tracked addresses and users. Others are rejected until some entries expire.
 const MAX_RATE_LIMIT_KEYS: usize = 2000;
 
-/// Whose tries are counted.
+/// What login attempts are counted by.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RateLimitKey {
     Address(IpAddr),
@@ -50,7 +50,7 @@ enum RateLimitKey {
 /// Checks passwords. Clones share the limits.
 #[derive(Debug, Clone, Default)]
 pub struct PasswordChecker {
-    /// Since when each has tried, and how often.
+    /// The start of the window and the number of attempts, by key.
     attempts: Arc<Mutex<HashMap<RateLimitKey, (Instant, u32)>>>,
     /// One hash at a time: each takes 19 MiB.
     hashing: Arc<tokio::sync::Mutex<()>>,
@@ -89,7 +89,7 @@ impl PasswordChecker {
             .iter()
             .try_for_each(|limit_key| self.count_attempt(limit_key))?;
         let Some(hash) = user.and_then(|user| user.password_hash.clone()) else {
-            // This takes as long.
+            // Hash anyway, so that the response takes equally long.
             return self
                 .hash(password)
                 .await
@@ -98,7 +98,7 @@ impl PasswordChecker {
         let password = password.to_owned();
         let verified = self.run_blocking(move || Argon2::default().verify_password(password.as_bytes(), hash.as_str()));
         verified.await?.map_err(|_| BrowserLoginError::WrongPassword)?;
-        // Only this try: who knows one password must not get more tries at others.
+        // Refund only this attempt: knowing one password must not give more attempts at others.
         for limit_key in limit_key {
             self.attempts
                 .lock()
@@ -193,7 +193,7 @@ pub async fn set_password(
         }
     }
     if caller.role < Role::Admin {
-        // Others would wait for these hashes.
+        // Rate-limited, because hashing delays other callers.
         passwords.count_attempt(&RateLimitKey::Address(address_of(request)))?;
     }
     let password_hash = match password.as_str() {
@@ -231,7 +231,7 @@ pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<Log
         let mut write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&SingletonId));
         let link = match browser {
             Some(BrowserLogin { id, login }) => {
-                // It is written again, so that whoever ends it at this moment notices the new link, and ends that, too.
+                // The login is rewritten, so that a concurrent revocation notices the new link and revokes it too.
                 let stored = view.logins.get(id).ok_or(BrowserLoginError::Ended)?;
                 write = write
                     .expect(Key::Login(id.clone()), stored.revision)

@@ -21,7 +21,7 @@ fn stored_config(view: &ClusterView) -> Alerts {
     existing.map(|existing| existing.value.clone()).unwrap_or_default()
 }
 
-/// `None`: it is no address of a webhook.
+/// `None`: not a valid webhook URL.
 fn webhook_origin(webhook: &str) -> Option<String> {
     let uri: Uri = webhook.parse().ok()?;
     let scheme = uri.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;

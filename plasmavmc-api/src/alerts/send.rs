@@ -14,10 +14,10 @@ use serde_json::json;
 use crate::LocalHost;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Chat services take no more.
+/// The length limit of chat services.
 const MAX_TEXT_CHARS: usize = 1900;
 
-/// What people are told.
+/// An alert notification.
 #[derive(Debug, Clone, Default)]
 pub struct AlertMessage {
     /// The host that sends it.

@@ -40,7 +40,7 @@ pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
     })
 }
 
-/// For people.
+/// Formats a size for messages.
 pub fn format_mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

@@ -24,7 +24,7 @@ use super::{format_mib, jobs, rejection_error, settings, targets};
 use crate::requests::IdempotencyKey;
 use crate::{ApiError, Backend, LocalHost, find_host};
 
-/// All of a backup but the content of its disks.
+/// The metadata of a backup, without disk contents.
 pub async fn describe(
     host: &dyn LocalHost,
     backend: &Backend,
@@ -59,13 +59,13 @@ pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmN
     })?)
 }
 
-/// What to make of a backup.
+/// Parameters for restoring a backup as a new VM.
 #[derive(Debug, Clone, Copy)]
 pub struct VmRestore<'a> {
     pub id: VmId,
     name: &'a VmName,
     purpose: RestoreMode,
-    /// The VM whose place it takes.
+    /// The VM that it replaces.
     pub predecessor: Option<&'a Predecessor>,
     /// Whether its disks and drives may use images of the cluster.
     pub uses_images: bool,
@@ -86,7 +86,7 @@ impl<'a> VmRestore<'a> {
         Self { predecessor, ..self }
     }
 
-    /// The VM that a backup gives in this cluster, and what is different about it.
+    /// The record of the restored VM, and notes on how it differs from the backup.
     pub fn record(self, view: &ClusterView, saved: &BackupManifest) -> Result<(VmRecord, Vec<String>), ApiError> {
         let mut view = Cow::Borrowed(view);
         if let Some(record) = self.vm_to_delete(&view) {
@@ -134,8 +134,7 @@ pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result
         Some((name, size_bytes)) => {
             let (vm, size) = (&vm_disks.record.value.spec().name, format_mib(*size_bytes));
             let message = format!(
-                "the backup contains disk {name} ({size}), which VM {vm} no longer has: \
-                     restore the backup as a new VM"
+                "the backup contains disk {name} ({size}), which VM {vm} no longer has: restore the backup as a new VM"
             );
             Err(rejection_error(Code::FailedPrecondition, "DISKS_DIFFER", message))
         }
@@ -207,7 +206,7 @@ pub async fn begin(
     jobs::submit(backend, &key, choose).await
 }
 
-/// Refuses to replace a VM that the caller has not named, or whose host is not as the caller thinks.
+/// Fails if the caller has not named the VM to replace, or is wrong about whether its host is online.
 fn check_replaceable(
     backend: &Backend,
     view: &ClusterView,
@@ -228,17 +227,13 @@ fn check_replaceable(
     let (reason, message) = match (is_online, request.host_is_dead) {
         (true, true) => (
             "HOST_ALIVE",
-            format!(
-                "host {host} of VM {name} is online: restore the VM without declaring its host \
-                 dead"
-            ),
+            format!("host {host} of VM {name} is online: restore the VM without declaring its host dead"),
         ),
         (false, false) => (
             "RESTORE_HOST_OFFLINE",
             format!(
-                "host {host} of VM {name} is offline. If the host is only disconnected, the VM is \
-                 still running there. Make sure that the host is powered off, then declare it \
-                 dead to restore the VM on another host"
+                "host {host} of VM {name} is offline. If the host is only disconnected, the VM is still running there. \
+                 Make sure that the host is powered off, then declare it dead to restore the VM on another host"
             ),
         ),
         _ => return Ok(()),

@@ -1,4 +1,4 @@
-//! The cluster's own state, which is in every backup: what people have set, and nothing that belongs to a host.
+//! The cluster settings included in every backup: user configuration, and nothing host-specific.
 //!
 //! Must never: replace something that this cluster has.
 
@@ -132,7 +132,7 @@ pub async fn restore(
     Ok(answer)
 }
 
-/// Creates one thing unless the cluster has it, and says so.
+/// Restores one entry unless the cluster has it, and returns a note for the user.
 fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option<String>), ApiError> {
     let (key, write) = (entry.key(), Transaction::new());
     let exists = view.get(&key).is_some();
@@ -161,8 +161,7 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
             return Ok((
                 None,
                 Some(format!(
-                    "skipped image {name}: images are not backed up, and no VM needs it. Its \
-                     source was {}",
+                    "skipped image {name}: images are not backed up, and no VM needs it. Its source was {}",
                     image.source
                 )),
             ));
@@ -195,15 +194,15 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
     Ok((Some(write), Some(format!("restored: {what}"))))
 }
 
-/// A new cluster has networks of the usual names. They give way as long as no VM uses them, because the restored VMs
-/// have addresses in the old ones. `None`: nothing has to change.
+/// A new cluster has default networks. They are replaced if no VM uses them, because the restored VMs have addresses in
+/// the old ones. `None`: nothing has to change.
 fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Transaction>, ApiError> {
     let (name, key) = (&network.name, Key::Network(network.name.clone()));
     let uses = |record: &VmRecord| {
         let mut nics = record.spec().nics.iter();
         nics.any(|nic| matches!(&nic.network, plasmavmc_types::NicNetwork::Named(named) if named == name))
     };
-    // Which bridges the new hosts have is for them to say.
+    // Bridged networks are kept: their bridges depend on the new hosts.
     let stays = |existing: &Network| existing == network || network.private().is_none() || view.vm_records().any(uses);
     if view.networks.get(name).is_some_and(|existing| stays(&existing.value)) {
         return Ok(None);

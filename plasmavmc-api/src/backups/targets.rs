@@ -108,10 +108,8 @@ pub async fn add(
     // With its key, a target may be given again, for example with another address or other credentials.
     let check = |view: &ClusterView| match view.backup_targets.get(&name) {
         Some(existing) if existing.value.repository.key != repository.key => {
-            let message = format!(
-                "backup target {name} already exists: choose another name, or specify its key \
-                     to update it"
-            );
+            let message =
+                format!("backup target {name} already exists: choose another name, or specify its key to update it");
             Err(rejection_error(Code::FailedPrecondition, "TARGET_EXISTS", message))
         }
         existing => Ok(existing.map(|existing| existing.revision)),
@@ -150,7 +148,7 @@ pub async fn add(
 }
 
 async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
-    // Somebody who has a key means a repository that exists. A typing error must not create an empty one.
+    // A given key implies an existing repository. A typo must not create an empty one.
     let opened = if has_key {
         host.list_backups(repository).await.map(drop)
     } else {

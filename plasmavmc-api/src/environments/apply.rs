@@ -1,4 +1,4 @@
-//! Applies a plan, as an operation of this server that goes on without its client.
+//! Applies a plan, as an operation of this server that continues if its client disconnects.
 //!
 //! ```text
 //!   plan -> {operation, what the environment will have created} -> changes, each after those that it needs
@@ -35,9 +35,9 @@ use crate::backend::Backend;
 use crate::caller::Identity;
 use crate::error::ApiError;
 
-/// The most environments that one server works on.
+/// The maximum number of environments that one server applies at a time.
 const MAX_APPLIES: usize = 32;
-/// The most of these that one limited user has.
+/// The same limit for each restricted user.
 const MAX_APPLIES_PER_USER: usize = 4;
 /// How many calls one of them makes at the same time, and how many scripts it runs.
 const MAX_CONCURRENT_CALLS: usize = 8;
@@ -100,7 +100,7 @@ fn title(change: &RenderedChange) -> String {
     format!("{} {}", change.summary.kind, change.summary.name)
 }
 
-/// Writes down the operation, and what the environment is about to create: if this server dies, nothing of it is forgotten.
+/// Stores the operation and the objects that it is about to create, so that none is orphaned if this server dies.
 async fn begin(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<RunningOperation, ApiError> {
     if backend
         .cache
@@ -183,12 +183,12 @@ struct ApplyRun {
     running: RunningOperation,
     name: ShortName,
     role: Role,
-    /// Whether the plug of VMs may be pulled whose guests do not power off.
+    /// Whether VMs whose guests do not power off may be force-stopped.
     force: bool,
     progress: ApplyTracker,
     changes: Vec<RenderedChange>,
     effects: Arc<dyn ApplyEffects>,
-    /// Limits the calls at the same time.
+    /// Limits concurrent calls.
     call_permits: Semaphore,
     /// The same for scripts in guests, which may take long.
     script_permits: Semaphore,

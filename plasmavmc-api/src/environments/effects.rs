@@ -1,5 +1,5 @@
-//! What applying an environment needs besides the store: images from outside, and programs in guests. These are the
-//! calls that clients make, so the same rules apply.
+//! The side effects of applying an environment outside the store: image pulls and programs in guests. They use the
+//! public API calls, so the same rules apply.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -46,11 +46,11 @@ pub trait ApplyEffects: Debug + Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScriptResult {
     pub has_succeeded: bool,
-    /// The last part of it.
+    /// The tail of the output.
     pub output: String,
 }
 
-/// The calls of somebody.
+/// Makes API calls on behalf of a caller.
 #[derive(Debug)]
 pub struct ApiEffects {
     pub api: Api,

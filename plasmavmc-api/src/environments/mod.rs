@@ -45,7 +45,7 @@ pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, 
     Ok(ListEnvironmentsResponse { environments })
 }
 
-/// Whether the caller may hear of an object. Only VMs belong to somebody.
+/// Whether an object is visible to the caller. Only VMs have owners.
 fn is_visible(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> bool {
     match object {
         EnvironmentObject::Vm { id, .. } => scope.can_see(view, *id),

@@ -1,4 +1,5 @@
-//! How far each change of an environment is. Changes wait here for those that they need, and clients follow them all.
+//! The progress of each change of an environment. Changes wait here for their prerequisites, and clients subscribe to
+//! all of them.
 //!
 //! Must never: let the work wait for a client. One that reads slowly misses states in between, but never the last one.
 
@@ -48,7 +49,7 @@ impl ChangeStatus {
     }
 }
 
-/// An error, as operations have it.
+/// Converts a gRPC status to an operation error.
 pub fn to_operation_error(status: &Status) -> OperationError {
     let details = status.get_error_details();
     OperationError {
@@ -143,7 +144,7 @@ impl ApplyTracker {
         self.0.send_modify(|latest| latest.end = Some(end));
     }
 
-    /// Everything from now on, for one client.
+    /// A stream of all updates from now on, for one client.
     pub fn subscribe(
         &self,
         first: ApplyEnvironmentResponse,

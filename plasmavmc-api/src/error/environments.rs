@@ -12,7 +12,7 @@ pub enum EnvironmentError {
         environment: String,
         operation: OperationId,
     },
-    /// Its operation would tell of VMs that the caller does not see.
+    /// Omits the operation, which would reveal VMs that the caller may not see.
     #[error("another user is applying an environment named {0}: wait, or choose another name")]
     InProgressByOther(String),
     #[error("environment {0} belongs to another user: choose another name")]

@@ -55,10 +55,7 @@ pub enum ApiError {
     NetworkNotFound(String),
     #[error("network {0} already exists: update it, or choose another name")]
     NetworkNameTaken(String),
-    #[error(
-        "network {network} is in use by VM {vm}: connect the VM to another network, or delete the \
-         VM first"
-    )]
+    #[error("network {network} is in use by VM {vm}: connect the VM to another network, or delete the VM first")]
     NetworkInUse { network: String, vm: String },
     #[error("request ID {0} was already used for a different request: use a new ID for each request")]
     RequestIdReused(String),
@@ -84,15 +81,9 @@ pub enum ApiError {
     #[error("this server did not catch up with the cluster within {} ms: try again, use another \
          server, or read with `stale`", .0.as_millis())]
     CacheBehind(Duration),
-    #[error(
-        "too many watches on this server (limit per client: {limit}): close some, or use another \
-         server"
-    )]
+    #[error("too many watches on this server (limit per client: {limit}): close some, or use another server")]
     TooManyWatches { limit: usize },
-    #[error(
-        "too many consoles on this server (limit per client: {limit}): close some, or use another \
-         server"
-    )]
+    #[error("too many consoles on this server (limit per client: {limit}): close some, or use another server")]
     TooManyConsoles { limit: usize },
     #[error("too many connections to guests (limit per server: {limit}): close some")]
     TooManyConnections { limit: usize },
@@ -115,8 +106,7 @@ pub enum ApiError {
     #[error("this server is stopping: use another server, or try again in a moment")]
     Stopping,
     #[error(
-        "{0} is not served on this port: use reflection to list the available methods; the store \
-         is read-only here"
+        "{0} is not served on this port: use reflection to list the available methods; the store is read-only here"
     )]
     UnknownMethod(String),
     #[error(
@@ -155,10 +145,7 @@ pub enum ApiError {
     UserNotFound(String),
     #[error("user {0} already exists: choose another name, or remove that user first")]
     UserNameTaken(String),
-    #[error(
-        "cannot use the image name {name} because {what}: choose another name, or replace the \
-         image"
-    )]
+    #[error("cannot use the image name {name} because {what}: choose another name, or replace the image")]
     ImageNameTaken { name: String, what: &'static str },
     #[error("image {0} not found")]
     ImageNotFound(String),
@@ -192,7 +179,7 @@ pub enum ApiError {
     Witness,
     #[error("{0}")]
     Environment(#[from] EnvironmentError),
-    /// As another server of the cluster answered, or as a client broke off.
+    /// A plain gRPC status from another server, or from a client that disconnected.
     #[error("{message}")]
     Remote { code: Code, message: String },
     #[error("the console of VM {vm} is unavailable right now: {why}")]
@@ -228,12 +215,11 @@ pub enum TokenError {
     UsedUp,
 }
 
-/// Why founding, joining or changing a cluster fails.
+/// Why creating, joining or changing a cluster fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
     #[error(
-        "this server is already part of a cluster ({0}); its data directory cannot be used for \
-         a different cluster"
+        "this server is already part of a cluster ({0}); its data directory cannot be used for a different cluster"
     )]
     AlreadyMember(String),
     #[error("this server is already creating or joining a cluster: wait for it to finish")]
@@ -263,29 +249,21 @@ pub enum ClusterError {
     },
     #[error("host {host} is online: stop its server before removing it from the cluster")]
     HostAlive { host: String },
-    #[error(
-        "host {host} is unreachable: bring it back online first, or confirm that it is \
-         permanently lost (`dead`)"
-    )]
+    #[error("host {host} is unreachable: bring it back online first, or confirm that it is permanently lost (`dead`)")]
     HostUnreachable { host: String },
     #[error("host {host} cannot remove itself: send the request to another server of the cluster")]
     CannotRemoveSelf { host: String },
     #[error(
-        "a witness cannot create a cluster: create the cluster on a host that runs VMs, then join \
-         the witness to it"
+        "a witness cannot create a cluster: create the cluster on a host that runs VMs, then join the witness to it"
     )]
     WitnessCannotCreate,
     #[error(
-        "cannot add a witness: the cluster already has the maximum of {voters} voters, so the \
-         witness would not vote"
+        "cannot add a witness: the cluster already has the maximum of {voters} voters, so the witness would not vote"
     )]
     WitnessWithoutVote { voters: usize },
     #[error("{host} is a witness and has no VMs to drain: stop its server instead")]
     HostIsWitness { host: String },
-    #[error(
-        "cannot prepare a shutdown: host {host} is offline. Its VMs are handled as after a host \
-         failure"
-    )]
+    #[error("cannot prepare a shutdown: host {host} is offline. Its VMs are handled as after a host failure")]
     HostOffline { host: String },
     #[error(
         "host {host} was lost when the cluster was recovered: make sure that it runs no VMs, \
@@ -305,15 +283,11 @@ pub enum ClusterError {
     )]
     KeyNotReceived { hosts: String },
     #[error(
-        "these hosts have the new cluster key but do not use it yet: {hosts}. Start them, or \
-         remove them from the cluster as dead; then rotate the CA again. Until then the old key \
-         is accepted as well"
+        "these hosts have the new cluster key but do not use it yet: {hosts}. Start them, or remove them from the \
+         cluster as dead; then rotate the CA again. Until then the old key is accepted as well"
     )]
     OldKeyInUse { hosts: String },
-    #[error(
-        "cluster key rotation is in progress: try again in a minute. If this persists, rotate the \
-         CA again"
-    )]
+    #[error("cluster key rotation is in progress: try again in a minute. If this persists, rotate the CA again")]
     KeyRotationInProgress,
 }
 
@@ -356,7 +330,7 @@ impl ClusterError {
     }
 }
 
-/// How somebody gets to do what needs this role. Nobody has to become an admin for a single call.
+/// The remedy for a missing role. Nobody has to become an admin for a single call.
 fn role_remedy(role: Role, who: &str) -> String {
     match role {
         Role::Admin => "Ask an admin, or run this as root on a host".to_owned(),
@@ -371,7 +345,7 @@ fn did_you_mean(nearest: &[String]) -> String {
     }
 }
 
-/// The hosts that may have what was not found.
+/// Names the unreachable hosts on which the object might exist.
 fn unreachable_hosts_note(unreachable_hosts: &[String]) -> String {
     match unreachable_hosts {
         [] => String::new(),

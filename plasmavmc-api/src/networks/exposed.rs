@@ -31,7 +31,7 @@ use crate::{Member, connect};
 
 /// The most connections to one port. One client gets at most half of them.
 const MAX_CONNECTIONS: usize = 1000;
-/// How long to wait before a port is tried again that something else on this host has.
+/// The retry interval for a port that is already in use on this host.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait if the process has no file descriptor for a new connection.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -148,7 +148,7 @@ async fn accept(member: Arc<Member>, listener: TcpListener, target: ForwardTarge
         };
         match accepted {
             Ok((client, address)) => {
-                // A client that has too many connections sees that this one ends.
+                // The connection of a client that is over its limit is closed.
                 if let Some(permit) = permits.try_acquire(Some(address)) {
                     connections.spawn(task::boxed(serve(Arc::clone(&member), permit, target, client)));
                 }

@@ -52,7 +52,7 @@ fn network_to_api(view: &ClusterView, network: &Network) -> api::Network {
     }
 }
 
-/// Writes a network, decided on the one that has its name now; `None` changes nothing.
+/// Commits a change based on the existing network of this name; `None` changes nothing.
 async fn change(
     backend: &Backend,
     name: &ShortName,
@@ -86,7 +86,7 @@ pub(super) async fn create(backend: &Backend, requested: api::Network) -> Result
     find(backend, &name).ok_or(ApiError::NetworkNotFound(requested.name))
 }
 
-/// Reads a network. What the cluster chose for the one that has its name stays.
+/// Parses a network, keeping the values that the cluster assigned to an existing one of the same name.
 pub(super) fn parse(view: &ClusterView, requested: api::Network) -> Result<Network, ValidationError> {
     let existing = view.networks.iter().find(|(name, _)| name.as_str() == requested.name);
     let free = || match existing.and_then(|(_, existing)| existing.value.private()) {
@@ -121,8 +121,7 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
         let existing = &existing.ok_or_else(unknown)?.value;
         if existing.private().is_some() {
             let problem = format!(
-                "cannot be set: network {name} is a private (NAT) network, whose bridge is \
-                 managed automatically"
+                "cannot be set: network {name} is a private (NAT) network, whose bridge is managed automatically"
             );
             return Err(ApiError::Field {
                 field: "bridge".to_owned(),

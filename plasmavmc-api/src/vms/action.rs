@@ -1,4 +1,4 @@
-//! Every action on an existing VM. The rules of the life cycle admit it on the stored state, and one transaction that
+//! Actions on an existing VM. The lifecycle rules admit an action against the stored state, and one transaction that
 //! compares this state begins it.
 
 use std::num::NonZeroU64;
@@ -203,8 +203,7 @@ fn check_restartable(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), 
         return Ok(());
     }
     let message = format!(
-        "VM {name} was not stopped because it would fail to start again: its host {}. Fix this \
-         first",
+        "VM {name} was not stopped because it would fail to start again: its host {}. Fix this first",
         missing.join(", ")
     );
     Err(Rejection {

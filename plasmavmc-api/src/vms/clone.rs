@@ -80,7 +80,8 @@ pub fn create_request<'a>(
     )
 }
 
-/// The same specification, without what only one VM can have. `created` are the volumes that were created for the VM.
+/// Copies the specification, without fields that must be unique to one VM. `created` are the volumes that were created
+/// for the VM.
 fn request_from_spec<'a>(
     spec: &VmSpec,
     created: &BTreeSet<Volume>,
@@ -95,7 +96,7 @@ fn request_from_spec<'a>(
     }
     cloned.exposed_ports.clear();
     cloned.deletion_protection = false;
-    // The specification for clients does not contain it.
+    // The API specification omits the password hash.
     let hash = spec
         .cloud_init
         .as_ref()
@@ -112,8 +113,7 @@ fn request_from_spec<'a>(
             if is_created_for_vm(original, created) {
                 let (vm, disk) = (&spec.name, &original.name);
                 return Err(refuse(format!(
-                    "is {disk}, a read-only disk that belongs to VM {vm} and cannot be cloned: \
-                     make it writable first"
+                    "is {disk}, a read-only disk that belongs to VM {vm} and cannot be cloned: make it writable first"
                 )));
             }
             continue;
@@ -127,7 +127,8 @@ fn request_from_spec<'a>(
                 original.name
             ))
         })?;
-        // A long name leaves no room for that of the disk. Files of the same name differ by the ids of their VMs.
+        // With a long VM name the combined name is too long. Volumes of the same name are distinguished by their VM
+        // ids.
         let volume = ShortName::new(format!("{name}-{}", original.name));
         let volume = api::Volume {
             pool: own.pool.to_string(),
@@ -149,7 +150,7 @@ fn request_from_spec<'a>(
         .map_err(|error| ApiError::Internal(format!("failed to convert a spec to a request: {error}")))
 }
 
-/// Whether the disk was created for its VM, which may only read it by now.
+/// Whether the disk was created for its VM, even if it is read-only now.
 fn is_created_for_vm(disk: &Disk, created: &BTreeSet<Volume>) -> bool {
     let DiskLocation::Volume { pool, volume } = &disk.location else {
         return false;

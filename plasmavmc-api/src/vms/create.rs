@@ -52,7 +52,7 @@ pub async fn begin(
     let mut creation = VmCreation::new(backend, role, id, operation);
     let store = backend.with_failpoint(failpoint::CREATE);
     let begun = store.change(|view, _| {
-        // Before any check: what the first request named may be gone by now.
+        // Before any check: objects that the original request referred to may have been deleted since.
         if let Some(first) = idempotency.previous_request(view, &backend.scope)? {
             return Ok((None, previous_result(view, &idempotency, &first)?));
         }
@@ -62,7 +62,7 @@ pub async fn begin(
     begun.await
 }
 
-/// The attempts to store one new VM.
+/// State kept across the attempts to store one new VM.
 pub struct VmCreation<'a> {
     backend: &'a Backend,
     role: Role,
@@ -89,7 +89,7 @@ impl<'a> VmCreation<'a> {
     pub fn decide(&mut self, view: &ClusterView, request: &api::CreateVmRequest) -> Result<Transaction, ApiError> {
         let scope = &self.backend.scope;
 
-        // If many VMs are created at once, they must not all want the next address again and again.
+        // Keeps concurrent creations from repeatedly competing for the same next address.
         let skipped = rand::random::<u32>() % (1 + ADDRESS_SPREAD_PER_RETRY * self.conflicts.saturating_sub(1));
         let visible = scope.redacted_view(view);
         let new = NewVm {
@@ -158,7 +158,7 @@ pub(super) fn idempotency_key(request: &api::CreateVmRequest) -> Result<Idempote
     IdempotencyKey::new("CreateVm", &request.request_id, &content)
 }
 
-/// The specification in a request, unless it is too large to look at.
+/// Returns the specification of a request, with defaults. Fails if it exceeds the size limits.
 pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec, ValidationError> {
     let mut spec = super::update::spec_of(request);
     check_size(&spec)?;
@@ -166,7 +166,7 @@ pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec
     Ok(spec)
 }
 
-/// Converts a request. Its mistakes are collected, so that admission reports them together with its own.
+/// Converts a request. Validation errors are collected, so that admission reports them together with its own.
 pub(crate) fn parse_new_vm(view: &ClusterView, request: &api::CreateVmRequest) -> Result<NewVm, ValidationError> {
     let mut spec = request_spec(request)?;
     let mut checks = plasmavmc_types::Validator::new("VM");

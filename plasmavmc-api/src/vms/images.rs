@@ -1,5 +1,4 @@
-//! Completes what is made from an image of the cluster: disks, with their backing image and their size, and the discs
-//! in CD-ROM drives.
+//! Resolves references to cluster images: the backing image and size of disks, and the ISOs in CD-ROM drives.
 
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
@@ -8,12 +7,12 @@ use plasmavmc_types::{Image, ImageName, VmDefaults};
 
 use crate::images::DEFAULT_POOL;
 
-/// The user of guests whose image names none.
+/// The guest user if the image specifies none.
 const DEFAULT_USER: &str = "cloud";
 /// How many images an error lists.
 const MAX_LISTED: usize = 10;
 
-/// Completes a specification. Returns the fields that are wrong, with the reason.
+/// Resolves the images of a specification. Returns the invalid fields, with the reason.
 pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
     let mut problems = resolve_isos(view, spec);
     let mut user = None;
@@ -27,7 +26,7 @@ pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String
         let name = ImageName::new(disk.image.as_str()).ok();
         let image = name.and_then(|name| view.images.get(&name)).map(|image| &image.value);
         user = user.or_else(|| image?.user.as_ref().map(ToString::to_string));
-        // A disk that was made before stays what it is, whatever became of the image.
+        // An existing disk keeps its backing image, even if the image was replaced or deleted.
         if !disk.backing.is_empty() {
             continue;
         }
@@ -37,7 +36,7 @@ pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String
         {
             Ok(()) => {}
             Err((part, problem)) => {
-                // A size that only the image knows is not a second mistake.
+                // Avoids a second error for a size that would have come from the image.
                 disk.size_mb = disk.size_mb.max(1);
                 problems.push((format!("{field}.{part}"), problem));
             }
@@ -49,8 +48,8 @@ pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String
     problems
 }
 
-/// Puts discs into the drives that name one. The file lies in the pool of the first disk, so that every host that can
-/// open this disk can open the disc, too.
+/// Resolves the ISO of each drive that names one. The file is in the pool of the first disk, so every host that can
+/// open this disk can also open the ISO.
 fn resolve_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
     let location_of = |disk: &api::Disk| disk.location.as_ref()?.location.clone();
     let pool = spec
@@ -73,8 +72,7 @@ fn resolve_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, Stri
                 continue;
             }
             Some(image) => format!(
-                "refers to image '{0}', which is a disk image, not an ISO image: create a disk \
-                 from it instead",
+                "refers to image '{0}', which is a disk image, not an ISO image: create a disk from it instead",
                 image.name
             ),
             None => unknown_image_message(view, &drive.iso, true),
@@ -97,8 +95,7 @@ pub fn image_location(image: &Image, pool: String) -> api::DiskLocation {
 fn set_backing_image(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String)> {
     if image.iso {
         let problem = format!(
-            "refers to image '{0}', which is an ISO image, not a disk image: insert it into a \
-             CD-ROM drive instead",
+            "refers to image '{0}', which is an ISO image, not a disk image: insert it into a CD-ROM drive instead",
             image.name
         );
         return Err(("image", problem));
@@ -134,7 +131,7 @@ fn set_backing_image(disk: &mut api::Disk, image: &Image) -> Result<(), (&'stati
 
 fn unknown_image_message(view: &ClusterView, name: &str, is_iso: bool) -> String {
     let images = view.images.values().filter(|image| image.value.iso == is_iso);
-    // Whoever knows the name of a copy can read a disk of somebody else.
+    // Hide temporary clone images: their names give access to other users' disks.
     let images = images.filter(|image| !image.value.name.is_temporary());
     let mut names = images.map(|image| image.value.name.as_str());
     let available: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
@@ -150,7 +147,7 @@ fn unknown_image_message(view: &ClusterView, name: &str, is_iso: bool) -> String
     format!("refers to {kind} '{name}', which is not in the cluster ({available}). {verb} it first")
 }
 
-/// Gives a new VM with an image or an ISO the vCPUs and the memory that its request leaves open.
+/// Sets the default vCPUs and memory, where unspecified, of a new VM with an image or an ISO.
 pub fn apply_defaults(spec: &mut api::VmSpec) {
     if spec.disks.iter().all(|disk| disk.image.is_empty()) && spec.cdroms.iter().all(|drive| drive.iso.is_empty()) {
         return;

@@ -1,4 +1,4 @@
-//! RecoverVm: continues a VM with a replica that lacks writes.
+//! RecoverVm: recovers a VM from a stale replica.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn rejection(reason: &'static str, message: String) -> Rejection {
     }
 }
 
-/// Asks a host which copy its files are: the record does not know whether somebody has deleted or restored them.
+/// Asks a host for the epoch of its replica files: the record does not show whether they were deleted or restored.
 async fn query_replica_epoch(member: &Member, host: &str, vm: VmId) -> Result<Option<ReplicaEpoch>, Rejection> {
     let address = member.backend.cache.read(|view| {
         let named = view.host_named(host);
@@ -98,8 +98,7 @@ fn decide(
         vm: Some(vm),
         host: Some(host),
         text: format!(
-            "moved to {from}, whose replica dates from {since}: an operator accepted the loss of \
-             later writes"
+            "moved to {from}, whose replica dates from {since}: an operator accepted the loss of later writes"
         ),
         evidence: Vec::new(),
     }))

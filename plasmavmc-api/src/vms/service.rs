@@ -26,7 +26,7 @@ use crate::requests::IdempotencyKey;
 use crate::workflow_call::{OperationResponse, WorkflowCall, select_vms};
 use crate::{Api, ApiError, connect, console, telemetry, vms};
 
-/// An order from a request that has an id, and may wait and be repeated.
+/// Runs a VM action from a request that has the fields `id`, `wait` and `request_id`.
 macro_rules! order {
     ($self:ident, $request:ident, $method:literal, $kind:expr, $timeout_s:expr, $edit:expr) => {{
         let (caller, backend) = (Caller::from_request(&$request), $self.backend(&$request)?);
@@ -57,7 +57,7 @@ pub fn redact_vm(role: Role, vm: &mut Vm) {
     }
 }
 
-/// What users tell cloud-init often contains passwords of the guest. Only those who may use VMs see it.
+/// Cloud-init user data often contains guest passwords, so reading it requires the operator role.
 pub fn redact_spec(role: Role, spec: &mut api::VmSpec) {
     let hidden = spec.cloud_init.as_mut();
     let hidden = hidden.filter(|cloud_init| role < Role::Operator && !cloud_init.user_data.is_empty());

@@ -190,7 +190,7 @@ fn next_spec(
     Ok((record, spec))
 }
 
-/// The spec that a request makes of the current one.
+/// Returns the spec that results from applying the request to the current one.
 pub(crate) fn parse_update(
     view: &ClusterView,
     old: &VmSpec,
@@ -263,14 +263,14 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
             _ => {}
         }
     }
-    // A disk stays what it was made from, also if there is a newer image of that name.
+    // A disk keeps its backing image, even if there is a newer image of that name.
     for disk in merged.disks.iter_mut().filter(|disk| disk.backing.is_empty()) {
         let existing = current.disks.iter().find(|existing| existing.name == disk.name);
         if let Some(existing) =
             existing.filter(|existing| existing.image == disk.image && existing.location == disk.location)
         {
             disk.backing.clone_from(&existing.backing);
-            // Of a disk that was created as large as its image.
+            // The disk was created with the size of its image.
             if disk.size_mb == 0 {
                 disk.size_mb = existing.size_mb;
             }

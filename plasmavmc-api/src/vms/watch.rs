@@ -65,7 +65,7 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
             let changes = history::changes_between(&backend, from, vm_batch.revision).await?;
             let mut touched = affected_vms(&changes);
             let then = now.clone().rewind(&changes);
-            // The client has never heard of other VMs, and does not hear of their end.
+            // Other VMs were never visible to the client, so their removal is not reported.
             touched.retain(|vm| then.contains(Some(*vm)) || now.contains(Some(*vm)));
             Some((from, touched))
         }
@@ -171,7 +171,7 @@ impl VmWatcher {
         }
     }
 
-    /// All VMs that have changed up to one revision; without a change, all VMs.
+    /// Collects the VMs that changed up to one revision, or all VMs if `first` is `None`.
     fn collect_batch(
         &self,
         changes: &mut ChangeStream,

@@ -1,4 +1,4 @@
-//! What workflows ask of guests, through the servers of their hosts.
+//! Calls from workflows to guests, forwarded through their hosts.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const PROGRAM_TIMEOUT_S: u32 = 180;
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 const SSH_PORT: u16 = 22;
 
-/// A guest or a host that does not answer is worth another try. A refusal is not.
+/// An unresponsive guest or host is retried; a rejection is final.
 fn to_poll_result<T>(answer: Result<T, Status>) -> PollResult<T> {
     let status = match answer {
         Ok(answer) => return Ok(Ok(answer)),

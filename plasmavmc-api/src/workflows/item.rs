@@ -53,12 +53,12 @@ pub fn precondition_error(reason: &str, message: impl Into<String>) -> ApiError 
     Code::FailedPrecondition.error(reason, message).into()
 }
 
-/// What a poll finds: its result, or what it still waits for.
+/// The result of one poll: the value, or the reason to keep waiting.
 pub type PollResult<T> = Result<Result<T, String>, ApiError>;
 
 pub struct ItemContext<'a> {
     pub member: &'a Member,
-    /// It sees what the requester sees.
+    /// Limited to the requester's scope.
     pub backend: Backend,
     pub record: WorkItem,
     running: &'a RunningOperation,
@@ -159,13 +159,13 @@ impl<'a> ItemContext<'a> {
         self.running.reporter.step(one_line(&step, 512), 0);
     }
 
-    /// Stores how far the action is. After a crash it continues from there.
+    /// Stores the progress of the action, from which it resumes after a crash.
     pub async fn checkpoint(&self, action: WorkAction) -> Result<(), ApiError> {
         edit(self.running, self.record.id, |item| item.action = action.clone()).await;
         self.backend.cache.read(|view| self.guard(view)).map(drop)
     }
 
-    /// Fails if the item may not go on. Otherwise returns the comparison that its commits include.
+    /// Fails if the item must not continue. Otherwise returns the comparison that its commits include.
     fn guard(&self, view: &ClusterView) -> Result<Transaction, ApiError> {
         if self.record.is_cleanup {
             let stored = self.running.stored(view)?;
@@ -175,7 +175,7 @@ impl<'a> ItemContext<'a> {
         Ok(operations::guard(view, self.running.id, self.backend.host, wall_ms())?)
     }
 
-    /// Drops the work as soon as the item may not go on.
+    /// Drops the work as soon as the item must not continue.
     async fn interruptible<T>(&self, work: impl Future<Output = Result<T, ApiError>> + Send) -> Result<T, ApiError> {
         tokio::select! {
             biased;

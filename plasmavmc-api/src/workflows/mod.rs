@@ -1,5 +1,5 @@
-//! Carries out workflows. [`plasmavmc_core::operations::workflow`] says which items run; each of them makes the checks
-//! of the call that it stands for, with the rights of the requester.
+//! Executes workflows. [`plasmavmc_core::operations::workflow`] decides which items run; each makes the same checks as
+//! the equivalent API call, with the requester's permissions.
 //!
 //! Must never: do anything twice when an item is repeated after a crash.
 

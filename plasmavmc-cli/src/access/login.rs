@@ -1,4 +1,4 @@
-//! `plasmavmc login`, `logout` and `whoami`: who the user is for a cluster on other machines.
+//! `plasmavmc login`, `logout` and `whoami`: the user's identity on a remote cluster.
 
 use std::io::{BufRead, Read};
 

@@ -1,5 +1,5 @@
-//! Reads of a Compose file what has to be known outside of the VM: the ports, and what the file needs from its
-//! surroundings. Docker checks the rest in the VM.
+//! Reads the parts of a Compose file that matter outside the VM: published ports and referenced paths. Docker validates
+//! the rest in the VM.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use super::variables::Variables;
 use crate::fields::Node;
 use crate::loopback::is_loopback;
 
-/// What matters of a Compose file.
+/// The relevant parts of a Compose file.
 #[derive(Debug, Default, PartialEq)]
 pub struct ComposeFile {
     /// Empty if the file has none.
     pub name: String,
     pub ports: Vec<PublishedPort>,
     pub paths: Vec<ReferencedPath>,
-    /// What somebody should know before the containers run.
+    /// Warnings to show before the containers run.
     pub notes: Vec<String>,
 }
 
@@ -40,7 +40,7 @@ pub enum ReferencedPath {
 }
 
 impl PublishedPort {
-    /// As it follows an address.
+    /// The form that follows an address and a colon.
     pub fn text(&self) -> String {
         let range = match self.first == self.last {
             true => self.first.to_string(),
@@ -111,10 +111,7 @@ pub fn read(text: &str, variables: &Variables) -> Result<ComposeFile, String> {
 }
 
 fn include_error(what: &str) -> String {
-    format!(
-        "{what} uses other Compose files: merge them with 'docker compose config \
-         --no-path-resolution'"
-    )
+    format!("{what} uses other Compose files: merge them with 'docker compose config --no-path-resolution'")
 }
 
 impl ComposeFile {
@@ -131,8 +128,7 @@ impl ComposeFile {
         self.paths.extend(items("volumes").into_iter().filter_map(mount));
         if scalar_text(service.get("network_mode")) == "host" {
             self.notes.push(format!(
-                "{name} uses the network of the VM directly: its ports are unknown, so --expose \
-                 does not forward them"
+                "{name} uses the network of the VM directly: its ports are unknown, so --expose does not forward them"
             ));
         } else {
             let ports = items("ports").into_iter();

@@ -9,7 +9,7 @@ use crate::environments::declared_fields;
 use crate::fields::Node;
 use crate::parse::DiskArg;
 
-/// Compose 1 of Debian 12 knows less than the current files use.
+/// Debian 12 has Compose 1, which lacks features that current files use.
 const DEFAULT_IMAGE: &str = "debian-13";
 /// More than other VMs get, for the images of its containers.
 const DEFAULT_DISK_MB: u64 = 20 * 1024;
@@ -57,9 +57,8 @@ pub fn apply_options(
         let is_smaller = args.disk.is_some_and(|size_mb| size_mb < root.size_mb);
         if !is_new && (is_other || is_smaller) {
             return Err(format!(
-                "vm {name} has a disk of {} MiB from image {}: a smaller disk or a different \
-                 image requires a new VM. 'plasmavmc vm delete {name}' deletes this VM and its \
-                 data",
+                "vm {name} has a disk of {} MiB from image {}: a smaller disk or a different image requires a new VM. \
+                 'plasmavmc vm delete {name}' deletes this VM and its data",
                 root.size_mb, root.image
             ));
         }

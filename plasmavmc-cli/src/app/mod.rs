@@ -93,7 +93,7 @@ impl App {
     }
 }
 
-/// The name in the Compose file, or else that of the file; if that is a usual one, the name of its directory.
+/// The name in the Compose file, or else the file's name; if that is a default name, the name of its directory.
 fn app_name(named: &str, file: &Path) -> Result<String, String> {
     let whole = std::path::absolute(file).unwrap_or_default();
     let directory = whole.parent().and_then(Path::file_name).unwrap_or_default();
@@ -119,10 +119,9 @@ fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
     let mut vm = new_vm(&app.name, args.image.as_deref());
     apply_options(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
     let file = environment_file(&vm, &app.scripts);
-    context.screen.print_note(
-        "note: the output includes the contents of the Compose file and .env, including any \
-             passwords",
-    );
+    context
+        .screen
+        .print_note("note: the output includes the contents of the Compose file and .env, including any passwords");
     context
         .screen
         .print_value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
@@ -179,8 +178,7 @@ async fn existing_vm(context: &Context, name: &str) -> Result<Option<CreateVmReq
     let spec = vm.spec.unwrap_or_default();
     if spec.labels.get(LABEL).is_none_or(|app| app != name) {
         return Err(Failure::Usage(format!(
-            "VM {name} already exists and does not have the label {LABEL}={name}: choose another \
-             name with --name"
+            "VM {name} already exists and does not have the label {LABEL}={name}: choose another name with --name"
         )));
     }
     merge(&CreateVmRequest::default(), &to_node(&spec))
@@ -188,7 +186,7 @@ async fn existing_vm(context: &Context, name: &str) -> Result<Option<CreateVmReq
         .map_err(|error| Failure::Usage(format!("vm {name}: {error}")))
 }
 
-/// Where the services answer.
+/// Describes the addresses at which the services are reachable.
 fn endpoint_lines(vm: &Vm, ports: &[PublishedPort]) -> Vec<String> {
     let private = private_addresses(vm).next();
     let reported = vm.guest_addresses.iter().map(String::as_str);

@@ -32,9 +32,8 @@ pub fn scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestS
     if run.len() > MAX_SCRIPT_BYTES {
         let (has, most) = (run.len() / 1024, MAX_SCRIPT_BYTES / 1024);
         return Err(format!(
-            "the Compose file and the files that it refers to total {has} KiB, but the limit is \
-             {most} KiB: mount a directory in the containers, and copy large files there with \
-             'plasmavmc guest cp'"
+            "the Compose file and the files that it refers to total {has} KiB, but the limit is {most} KiB: mount a \
+             directory in the containers, and copy large files there with 'plasmavmc guest cp'"
         ));
     }
     let install = GuestScript {
@@ -44,7 +43,7 @@ pub fn scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestS
         tries: 0,
         timeout_s: INSTALL_TIMEOUT_S,
     };
-    // It looks itself whether the containers run. A check would find the old ones, and so skip an update.
+    // The script itself verifies that the containers run. A check would find the old ones and skip an update.
     let start = GuestScript {
         name: "containers".to_owned(),
         run,

@@ -1,4 +1,4 @@
-//! How a server is reached, and who the calls come from.
+//! The transport and the credentials for a server.
 //!
 //! ```text
 //!   a server of a login      TLS with servers of that cluster only; the user's secret
@@ -32,7 +32,7 @@ use uuid::Uuid;
 use crate::failure::Failure;
 use crate::loopback::is_loopback;
 
-/// By default a connection is not encrypted, and does not say who calls.
+/// The default is an unencrypted, unauthenticated connection.
 #[derive(Debug, Clone, Default)]
 pub struct ServerAccess {
     transport: Transport,
@@ -65,7 +65,7 @@ impl Transport {
     }
 }
 
-/// Any user can listen while the server is away, and must not get to answer in its place.
+/// Any user can listen on the socket while the server is down, and must not be able to impersonate it.
 async fn connect_locally(address: &str, owner: Option<u32>) -> io::Result<UnixStream> {
     let exact: Vec<SocketAddr> = lookup_host(address).await?.collect();
     let any = exact
@@ -117,7 +117,7 @@ pub fn access_to(address: &str, logins: &[Invitation], authority: &Path) -> Resu
     if let Some(access) = ServerAccess::from_host_keys(authority)? {
         return Ok(Some(access));
     }
-    // The server may have joined after the login. Its certificate tells.
+    // The server may have joined after the login. Its certificate proves whether it is a member.
     logins.last().map(ServerAccess::from_login).transpose()
 }
 
@@ -139,7 +139,7 @@ fn is_local_address(address: IpAddr) -> io::Result<bool> {
 }
 
 impl ServerAccess {
-    /// As a user, to the servers of one cluster.
+    /// Authenticates as a user of one cluster.
     pub fn from_login(login: &Invitation) -> Result<Self, Failure> {
         let tls = pinned_client_config(login.authority).map_err(tls_failure)?;
         let secret = format!("Bearer {}.{}", login.id, login.secret.reveal());
@@ -152,7 +152,8 @@ impl ServerAccess {
         })
     }
 
-    /// As a host of the cluster. `None` if this is no host, or if the caller cannot read its keys.
+    /// Authenticates as a host of the cluster. `None` if this machine is not a host, or if the caller cannot read its
+    /// keys.
     fn from_host_keys(directory: &Path) -> Result<Option<Self>, Failure> {
         let authority = match Authority::load(directory) {
             Ok(Some(authority)) => authority,
@@ -188,7 +189,7 @@ impl ServerAccess {
         transport.open(address.to_owned()).await
     }
 
-    /// The line of such a request that says who calls, or nothing.
+    /// The Authorization header line for a plain HTTP request, or an empty string.
     pub fn authorization_header(&self) -> String {
         let secret = self.bearer.0.as_ref().and_then(|secret| secret.to_str().ok());
         secret.map_or_else(String::new, |secret| format!("Authorization: {secret}\r\n"))

@@ -58,8 +58,7 @@ impl Client {
         match self.servers.as_slice() {
             [server] => Ok(server),
             servers => Err(Failure::Usage(format!(
-                "{action} applies to one host, but {} servers are specified; select one with \
-                 --server HOST:PORT",
+                "{action} applies to one host, but {} servers are specified; select one with --server HOST:PORT",
                 servers.len()
             ))),
         }
@@ -74,8 +73,8 @@ impl Client {
         .await
     }
 
-    /// The same for a request that a server works on for some time, such as a look into a guest. The first server that
-    /// can be reached gets all the time that is left, so that no other one begins the same work.
+    /// The same for a slow request, such as inspecting a guest. The first reachable server gets all the remaining time,
+    /// so that no other server starts the same work.
     pub async fn call_slow<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
         let attempt = |channel, limit| boxed(request.clone().send(channel, limit));

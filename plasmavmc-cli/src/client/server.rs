@@ -14,7 +14,7 @@ use crate::failure::FailureCause;
 /// Interval of keep-alive pings on a silent connection. They detect a host that lost its power.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A connection whose calls say who makes them.
+/// A connection whose calls carry the caller's credentials.
 pub type Channel = InterceptedService<transport::Channel, Bearer>;
 
 /// A server from the command line's list.

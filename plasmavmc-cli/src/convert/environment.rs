@@ -19,7 +19,7 @@ pub struct ConvertedEnvironment {
     pub images: Mapping,
     pub networks: Mapping,
     pub vms: Vec<ConvertedVm>,
-    /// What is about no single VM.
+    /// Remarks that do not belong to a single VM.
     pub remarks: Vec<String>,
 }
 
@@ -33,7 +33,7 @@ pub struct ConvertedVm {
     pub differences: Vec<String>,
     /// The names of settings that nothing here depends on.
     pub omitted: Vec<String>,
-    /// How the content of a disk gets here, by the name of the disk.
+    /// How to import each disk's content, by disk name.
     pub import_instructions: BTreeMap<String, Vec<String>>,
 }
 
@@ -133,8 +133,7 @@ impl ConvertedEnvironment {
             notes.extend(vm.differences.iter().map(|lost| format!("{}: {lost}", vm.name)));
             if !vm.import_instructions.is_empty() {
                 notes.push(format!(
-                    "{}: the disk images must be imported first; see the commands in the \
-                     generated file",
+                    "{}: the disk images must be imported first; see the commands in the generated file",
                     vm.name
                 ));
             }
@@ -163,7 +162,7 @@ impl ConvertedVm {
         names.map(str::to_owned).collect()
     }
 
-    /// Names a setting that has no counterpart, and what follows from this.
+    /// Records a setting that has no equivalent, and the consequence.
     pub fn add_difference(&mut self, setting: &str, reason: &str) {
         self.differences.push(format!("`{setting}`: {reason}"));
     }

@@ -45,8 +45,7 @@ pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Re
         .partition(|definition| definition.fields.get("is_template").and_then(Node::as_bool) == Some(true));
     for template in templates {
         environment.remarks.push(format!(
-            "{file}: VM {} is a template and was skipped: its clones are created from its image \
-             and run its features",
+            "{file}: VM {} is a template and was skipped: its clones are created from its image and run its features",
             template.vmid
         ));
     }
@@ -221,10 +220,8 @@ impl VmDefinition<'_> {
         vm.add("nics", "net0", fields([("named", network.as_str().into())]));
         let config = self.take("network_config");
         if let Some(config) = config.filter(|config| config.get("ip").is_some_and(|address| *address != "dhcp")) {
-            let why = format!(
-                "in {network}, addresses are assigned by your router; add a DHCP reservation for \
-                 this address"
-            );
+            let why =
+                format!("in {network}, addresses are assigned by your router; add a DHCP reservation for this address");
             vm.add_difference(&format!("network_config: {}", format_value(&config)), &why);
         }
     }
@@ -331,7 +328,7 @@ impl VmDefinition<'_> {
         Ok(())
     }
 
-    /// Names what nobody has read.
+    /// Reports the settings that were not consumed.
     fn report_remaining(self, vm: &mut ConvertedVm) {
         for (key, value) in &self.fields {
             let key = key.as_str().unwrap_or_default();
@@ -340,8 +337,7 @@ impl VmDefinition<'_> {
             } else if key == "firewall" {
                 vm.add_difference(
                     key,
-                    "firewall rules are not converted; list the allowed inbound ports in \
-                     `allowed_ports`",
+                    "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`",
                 );
             } else if key == "description" {
                 vm.comments.push(format_value(value));

@@ -49,9 +49,9 @@ pub fn run(args: &ConvertArgs, screen: Printer) -> Result<(), Failure> {
 #[derive(Debug)]
 pub struct ProxmoxImport {
     pub vm: CreateVmRequest,
-    /// What is different here.
+    /// Differences from the original VM.
     pub notes: Vec<String>,
-    /// The settings for devices that cannot come along.
+    /// The settings of devices that cannot be imported.
     pub unsupported_devices: Vec<String>,
     /// The volume of each disk, by its name.
     pub volumes: Vec<(String, String)>,

@@ -94,8 +94,7 @@ fn latency_finding(dir: &Path, times: Vec<Duration>) -> Finding {
     } else if worst >= SLOW {
         (
             CheckStatus::Warning,
-            "this latency delays every cluster change; an SSD with power-loss protection is \
-             recommended",
+            "this latency delays every cluster change; an SSD with power-loss protection is recommended",
         )
     } else {
         return Finding::good(CHECK, message);

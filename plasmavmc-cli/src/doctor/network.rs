@@ -21,8 +21,7 @@ fn bridges(devices: &Path) -> Finding {
         return Finding::new(
             "bridges",
             CheckStatus::Note,
-            "none: VMs in the network lan use this host's network card directly and cannot reach \
-             this host",
+            "none: VMs in the network lan use this host's network card directly and cannot reach this host",
         )
         .with_remedy("to let VMs reach this host, create a bridge: sudo plasmavmc-server setup-bridge");
     }

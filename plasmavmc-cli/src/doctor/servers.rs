@@ -59,10 +59,7 @@ fn status_error_finding(failure: &Failure) -> Finding {
     }
     let remedy = match failure.exit() {
         ExitKind::Denied => LOGIN_HINT,
-        _ => {
-            "start plasmavmc-server, specify another server with --server, or check only this \
-             machine with --local"
-        }
+        _ => "start plasmavmc-server, specify another server with --server, or check only this machine with --local",
     };
     Finding::new("cluster", CheckStatus::Bad, failure.to_string()).with_remedy(remedy)
 }

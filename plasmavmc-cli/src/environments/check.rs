@@ -1,10 +1,10 @@
-//! Mistakes that only show when all VMs are seen together. The server finds the others.
+//! Errors that only appear across all VMs. The server finds the others.
 
 use std::collections::BTreeMap;
 
 use plasmavmc_proto::api::{CreateVmRequest, DeclaredEnvironment, nic};
 
-/// How cloud-init calls a password that everybody can read.
+/// The cloud-init keys for plain-text passwords.
 const PLAIN_PASSWORDS: [&str; 3] = ["password:", "chpasswd:", "plain_text_passwd:"];
 
 /// The path in the message, and what is wrong there.
@@ -69,7 +69,7 @@ fn find_cycle(vms: &[&CreateVmRequest]) -> Option<FieldIssue> {
         let mut needed = vms[from].depends_on.iter();
         needed.find_map(|needed| left.iter().copied().find(|other| vms[*other].name == needed.vm))
     };
-    // Those that wait for none of the others are in no circle.
+    // VMs that depend on none of the remaining ones are not in a cycle.
     loop {
         let waiting: Vec<usize> = left.iter().copied().filter(|vm| next(*vm, &left).is_some()).collect();
         if waiting.len() == left.len() {
@@ -106,8 +106,7 @@ fn plain_passwords(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
             .find(|word| lines.clone().any(|line| line.starts_with(**word)));
         if let Some(word) = found {
             let problem = format!(
-                "contains {word} in plain text, readable by anyone who can view this VM; use \
-                 cloud_init.password_hash"
+                "contains {word} in plain text, readable by anyone who can view this VM; use cloud_init.password_hash"
             );
             findings.push((format!("vms[{index}].cloud_init.user_data"), problem));
         }

@@ -1,4 +1,4 @@
-//! Leaves out of a specification what a new VM gets in any case.
+//! Removes default values from a VM specification.
 
 use std::sync::OnceLock;
 
@@ -6,7 +6,7 @@ use plasmavmc_proto::api::{Disk, DiskLocation, Nic, VmSpec, Volume, disk_locatio
 
 use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, merge, to_node};
 
-/// A VM that says no more than it has to, and the same with all defaults.
+/// A minimal VM specification, and the same with all defaults filled in.
 struct SpecDefaults {
     required: Node,
     complete: Node,
@@ -26,7 +26,7 @@ pub fn strip_defaults(spec: &VmSpec) -> VmSpec {
         }
     });
     let left = strip_matching(&to_node(spec), &defaults.complete, &defaults.required);
-    // A word of a newer server cannot be read back.
+    // An enum value from a newer server cannot be read back.
     merge(&VmSpec::default(), &left).unwrap_or_else(|_| spec.clone())
 }
 

@@ -50,7 +50,7 @@ pub fn differences<M: ApiMessage>(before: Option<&M>, after: Option<&M>) -> Vec<
     let (before, after) = (leaves_of(before), leaves_of(after));
     let has = |leaves: &[Leaf], field: &str| leaves.iter().any(|leaf| leaf.field == field);
     let removed = before.iter().filter(|leaf| !has(&after, &leaf.field));
-    // The others are told with their device.
+    // The others are reported with their device.
     let is_reported = |leaf: &&Leaf| {
         let device = leaf.device.as_ref();
         device.is_none_or(|device| has(&before, device) && has(&after, device))
@@ -66,7 +66,7 @@ pub fn differences<M: ApiMessage>(before: Option<&M>, after: Option<&M>) -> Vec<
     differences.collect()
 }
 
-/// What is said about a field that has changed.
+/// Describes the change of a field.
 fn describe_change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String> {
     match (before.map(|leaf| &leaf.content), after.map(|leaf| &leaf.content)) {
         (Some(LeafContent::Device(_)), Some(LeafContent::Device(_))) => None,
@@ -110,7 +110,7 @@ impl Leaf {
     }
 }
 
-/// Lists that are told in words have names in words.
+/// Lists that are shown as prose get a readable label.
 fn label(field: &str) -> &str {
     match field {
         "exposed_ports" => "exposed ports",

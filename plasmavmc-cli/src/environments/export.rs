@@ -69,8 +69,7 @@ impl ExportFilter {
                 [kind, name] if KINDS.contains(&kind.as_str()) => named.push((kind.clone(), name.clone())),
                 _ => {
                     return Err(format!(
-                        "invalid object {:?}; expected a kind and a name, such as vm web, network \
-                         lan or image mine",
+                        "invalid object {:?}; expected a kind and a name, such as vm web, network lan or image mine",
                         pair.join(" ")
                     ));
                 }
@@ -180,7 +179,7 @@ fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
         card.address.clear();
     }
     let mut fields = declared_fields(&strip_defaults(&spec), &vm.name);
-    // Without these words, such a VM would get a card and a user.
+    // Without these explicit values, such a VM would get a default card and user.
     if (has_image || has_disc) && spec.nics.is_empty() {
         fields.insert("nics".into(), Node::Mapping(Mapping::new()));
     }
@@ -224,7 +223,7 @@ fn by_name(items: &[Node], vm: &str) -> Node {
     let named = items.iter().filter_map(|item| {
         let mut fields = item.as_mapping()?.clone();
         let name = fields.shift_remove("name")?;
-        // The place that a disk has if a file names none.
+        // The default location of a disk.
         let default_volume = format!("{vm}-{}", name.as_str()?);
         let volume = fields.get("location").and_then(|location| location.get("volume"));
         let is_default = volume.is_some_and(|volume| {

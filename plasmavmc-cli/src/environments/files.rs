@@ -10,7 +10,7 @@ use crate::vms::read_text;
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const STDIN: &str = "-";
 
-/// What all files say, and the name that the environment has if none of them names it.
+/// The contents of all files, and the environment's default name if none of them sets one.
 #[derive(Debug)]
 pub struct ParsedFiles {
     pub documents: Vec<YamlTree>,
@@ -51,7 +51,7 @@ fn read_one(path: &Path, source: &mut ParsedFiles) -> Result<(), Failure> {
     };
     match parse(&name, &text, &included) {
         Ok(documents) => {
-            // Nothing between two lines with `---` does no harm.
+            // Empty YAML documents are ignored.
             let before = source.documents.len();
             source
                 .documents

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{Printer, printable};
 
-/// For whoever sets no --timeout. Images and scripts of many VMs can take hours.
+/// Applies without --timeout. Images and scripts of many VMs can take hours.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 const TICK: Duration = Duration::from_millis(120);
 
@@ -167,7 +167,7 @@ fn state_name(state: State) -> String {
     state.as_str_name().to_ascii_lowercase()
 }
 
-/// On a terminal one line for each change that is under way, otherwise a line for every step.
+/// On a terminal, one line for each change in progress; otherwise one line for every step.
 struct ProgressLines {
     live: Option<MultiProgress>,
     running: BTreeMap<u32, ProgressBar>,

@@ -69,7 +69,7 @@ pub async fn apply(context: &Context, args: ApplyFilesArgs) -> Result<(), Failur
     applied.map_err(|failure| with_source_locations(failure, &declared.source_map))
 }
 
-/// What `apply` prints for programs.
+/// The machine-readable output of `apply`.
 #[derive(Debug, Serialize)]
 struct ApplyReport {
     changes: Vec<follow::ChangeOutcome>,
@@ -216,7 +216,7 @@ fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Pars
     Ok(declared)
 }
 
-/// Leads what a server says back to the lines of the files: each mistake is a line of its own.
+/// Maps the server's errors to the lines of the files, one error per line.
 fn with_source_locations(mut failure: Failure, source_map: &SourceMap) -> Failure {
     if let Failure::Rejected { answer, .. } = &mut failure
         && !answer.violations.is_empty()
@@ -226,7 +226,7 @@ fn with_source_locations(mut failure: Failure, source_map: &SourceMap) -> Failur
             .map(|(field, problem)| source_map.format_violation(field, problem))
             .collect();
         errors.sort();
-        // The copies of a VM have the same.
+        // The instances of a VM with `count` have identical errors.
         errors.dedup();
         let lines: Vec<String> = errors.into_iter().map(|(_, text)| text).collect();
         answer.message = match lines.as_slice() {
@@ -247,7 +247,7 @@ fn format_errors(errors: &[SourceError]) -> String {
     lines.join("\n  ")
 }
 
-/// Names the flag for everything that is only done if somebody asks for it.
+/// Fails if a change needs an explicit flag, and names that flag.
 fn check_required_flags(plan: &EnvironmentPlan, doing: &str, command: &str) -> Result<(), Failure> {
     let mut reasons = Vec::new();
     let mut flags: Vec<String> = Vec::new();
@@ -311,12 +311,11 @@ fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) ->
 
 async fn warn_about_keys(context: &Context) {
     let response = context.client.call("get the SSH keys", SetSshKeysRequest::default());
-    // Whoever may not ask is not warned.
+    // A user who may not read the keys gets no warning.
     if response.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
         context.screen.print_note(
-            "warning: you will not be able to log in to new VMs without ssh_keys, because the \
-             cluster has no SSH keys either: plasmavmc cluster ssh-keys --add \
-             ~/.ssh/id_ed25519.pub",
+            "warning: you will not be able to log in to new VMs without ssh_keys, because the cluster has no SSH keys \
+             either: plasmavmc cluster ssh-keys --add ~/.ssh/id_ed25519.pub",
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Turns files into one declared environment, and finds everything that is wrong with them at once.
 //!
-//! For each VM, its own fields come before those of its template, and those before the defaults of its file. Disks,
-//! network cards and scripts are combined by name.
+//! A VM's own fields override those of its template, which override the defaults of its file. Disks, network cards and
+//! scripts are merged by name.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +24,13 @@ const SECTIONS: [&str; 6] = ["environment", "defaults", "templates", "images", "
 pub const NAMED_LISTS: [&str; 4] = ["disks", "cdroms", "nics", "scripts"];
 /// Fields of a VM that are only in files.
 pub const FILE_ONLY_FIELDS: [&str; 3] = ["template", "count", "scripts"];
-/// Fields of the request that concern the call, and not the VM. The name stands above the fields.
+/// Request fields that concern the call, not the VM. In files, the name is the VM's key.
 pub const REQUEST_ONLY_FIELDS: [&str; 3] = ["name", "wait", "request_id"];
 /// What servers report about a network.
 pub const OUTPUT_ONLY_FIELDS: [&str; 2] = ["hosts", "cards"];
-/// Of these fields, a group has one.
+/// Sets of mutually exclusive fields.
 const EXCLUSIVE_FIELDS: [&[&str]; 2] = [&["named", "bridge", "user"], &["volume", "path"]];
-/// A group whose names people choose.
+/// A map whose keys the user chooses.
 const LABELS: &str = "labels";
 const MAX_COUNT: u64 = 100;
 
@@ -83,7 +83,7 @@ pub fn parse_environment(source: ParsedFiles) -> Result<ParsedEnvironment, Vec<S
     })
 }
 
-/// The parts of all files.
+/// The sections of all files.
 #[derive(Default)]
 struct Sections {
     name: Option<(String, SourceLocation)>,
@@ -151,7 +151,7 @@ impl EnvironmentReader {
                             .extend(defaults.clone().map(|tree| (vm.name.clone(), tree)));
                     }
                 }
-                // For what aliases refer to.
+                // Extension keys, used to define YAML anchors.
                 _ if name.starts_with("x-") => {}
                 _ => self.error(
                     &at,
@@ -167,10 +167,8 @@ impl EnvironmentReader {
         match (tree.text(), &known) {
             (None, _) => self.error(at, "environment", format!("is {}; expected a name", tree.kind())),
             (Some(name), Some((known, first))) if name != known => {
-                let problem = format!(
-                    "is {name:?}, but {known:?} in {first}; all files must specify the same \
-                     environment"
-                );
+                let problem =
+                    format!("is {name:?}, but {known:?} in {first}; all files must specify the same environment");
                 self.error(at, "environment", problem);
             }
             (Some(name), _) => sections.name = Some((name.to_owned(), at.clone())),
@@ -349,10 +347,7 @@ impl EnvironmentReader {
                     let known: Vec<String> = sections.templates.iter().map(|known| known.name.clone()).collect();
                     let prefix = format!("is {}", template.kind());
                     let problem = match known.is_empty() {
-                        true => format!(
-                            "{prefix}, but no templates are defined; add templates: {{{name}: \
-                             {{...}}}}"
-                        ),
+                        true => format!("{prefix}, but no templates are defined; add templates: {{{name}: {{...}}}}"),
                         false => with_suggestion(name, &prefix, &known),
                     };
                     self.error(&template.at, &format!("vms.{}.template", entry.name), problem);
@@ -615,8 +610,8 @@ fn overlay(name: &str, base: YamlTree, top: YamlTree) -> YamlTree {
     YamlTree { at: top.at, value }
 }
 
-/// Whoever names a VM with `count` means all of its copies. A copy means those before it: the first one could not name
-/// others that do not exist yet.
+/// A reference to a VM with `count` covers all its instances. From one of these instances, it covers only the earlier
+/// ones: the first could not refer to VMs that do not exist yet.
 fn expand_references(vm: &mut CreateVmRequest, instances: &BTreeMap<String, Vec<String>>) {
     let own = vm.name.clone();
     let named = |name: &String| -> Vec<String> {

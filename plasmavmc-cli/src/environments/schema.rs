@@ -43,7 +43,7 @@ pub fn schema() -> Value {
     })
 }
 
-/// A group by name. Lists are accepted, too, because the API prints them.
+/// A map keyed by name. Lists are accepted too, because the API prints them.
 fn map_or_list(entry: &Value) -> Value {
     json!({"anyOf": [
         {"type": "object", "additionalProperties": {"anyOf": [entry, {"type": "null"}]}},
@@ -112,7 +112,7 @@ impl SchemaBuilder {
                 json!({"type": "array", "items": {"anyOf": [value, name]}})
             }
             true => json!({"type": "array", "items": value}),
-            // Nothing restores the default.
+            // `null` restores the default.
             false => json!({"anyOf": [value, {"type": "null"}]}),
         }
     }

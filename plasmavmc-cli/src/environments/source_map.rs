@@ -1,4 +1,4 @@
-//! Leads the fields of messages back to the places where they were written.
+//! Maps the fields of messages back to their locations in the files.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ struct FieldSource {
     field: String,
 }
 
-/// Servers speak of commands. In a file, people write this instead.
+/// Command-line hints in server messages, and their equivalents in files.
 const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [
     ("`--nic network=private`", "`nics: {net0: {named: private}}`"),
     (
@@ -19,7 +19,7 @@ const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [
     ),
 ];
 
-/// By path in the message, such as `vms[3].disks[0].size_mb`: the place, and the path in the file, such as
+/// Maps a path in the message, such as `vms[3].disks[0].size_mb`, to its location and its path in the file, such as
 /// `vms.db.disks.root.size_mb`.
 #[derive(Debug, Default)]
 pub struct SourceMap(BTreeMap<String, FieldSource>);
@@ -33,7 +33,7 @@ impl SourceMap {
         self.0.insert(path.to_owned(), source);
     }
 
-    /// A field that was not written belongs to the group that lacks it.
+    /// An omitted field resolves to its closest parent.
     pub fn find(&self, path: &str) -> Option<(&SourceLocation, String)> {
         let mut known = path;
         loop {
@@ -44,7 +44,7 @@ impl SourceMap {
         }
     }
 
-    /// What a server says about a field, as the line of a file that is wrong. Also returns its place for sorting.
+    /// Formats a server's field error with its file and line. Also returns the location, for sorting.
     pub fn format_violation(&self, field: &str, problem: &str) -> (Option<SourceLocation>, String) {
         let path = self.as_written(&field.replace("].vm.", "]."));
         let problem = FILE_SYNTAX_HINTS
@@ -63,7 +63,7 @@ impl SourceMap {
         (Some(at.clone()), format!("{at}: {name} {problem}"))
     }
 
-    /// Servers speak of the network of a card, which is one of several fields in a file.
+    /// Servers report a card's `network`, which in a file is one of several alternative fields.
     fn as_written(&self, path: &str) -> String {
         let card = path.strip_suffix(".network").unwrap_or(path);
         let fields = ["named", "bridge", "user"].map(|field| format!("{card}.{field}"));

@@ -72,7 +72,7 @@ impl YamlTree {
         matches!(self.value, TreeValue::Leaf(Node::Null))
     }
 
-    /// Whether it says as much as if it were left out.
+    /// Whether the value is equivalent to omitting the field.
     pub fn is_empty(&self) -> bool {
         match &self.value {
             TreeValue::Leaf(Node::String(text)) => text.is_empty(),
@@ -97,7 +97,7 @@ impl YamlTree {
         }
     }
 
-    /// What it is, for messages.
+    /// Describes the value for error messages.
     pub fn kind(&self) -> String {
         match &self.value {
             TreeValue::Leaf(node) => describe_value(node),

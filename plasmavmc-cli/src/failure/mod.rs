@@ -50,7 +50,7 @@ Exit status:
   8  diff found changes
   9  permission denied: you are not logged in, or your role lacks the permission";
 
-/// A server that was asked, and why it did not help.
+/// A server that was tried, and why the attempt failed.
 #[derive(Debug, Clone)]
 pub struct FailedAttempt {
     pub server: String,
@@ -120,14 +120,14 @@ pub enum Failure {
         /// The upgrade has drained the host.
         is_drained: bool,
     },
-    /// A VM runs, or was started, but did not get as far as the user wanted.
+    /// A VM is running or was started, but did not reach the requested milestone.
     #[error("{message}")]
     VmNotReady {
         vm: String,
         message: String,
         exit: ExitKind,
     },
-    /// Backups were not made or restored. The text says all.
+    /// A backup or restore failed. The text is the complete message.
     #[error("{message}")]
     Backups { message: String, exit: ExitKind },
     /// Ctrl-C.
@@ -156,7 +156,7 @@ impl Failure {
         }
     }
 
-    /// A server's answer that is not what was asked for.
+    /// Wraps a server's error response.
     pub fn refused(action: impl Into<String>, status: &Status) -> Self {
         Failure::Rejected {
             action: action.into(),

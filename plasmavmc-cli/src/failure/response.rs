@@ -7,7 +7,7 @@ use tonic_types::StatusExt;
 
 use super::remedies;
 
-/// A refusal, parsed.
+/// A parsed error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorResponse {
     pub code: Code,

@@ -120,8 +120,7 @@ impl Failure {
             ],
             Failure::Upgrade { host, is_drained, .. } => {
                 let look = format!(
-                    "check the host: plasmavmc host get {host}, and on the host: journalctl -u \
-                     plasmavmc-server"
+                    "check the host: plasmavmc host get {host}, and on the host: journalctl -u plasmavmc-server"
                 );
                 let activate = is_drained.then(|| format!("the host is still drained: plasmavmc host activate {host}"));
                 let again = "then run this command again to resume the upgrade".to_owned();
@@ -158,8 +157,7 @@ fn remedies_of(answer: &ErrorResponse) -> Vec<String> {
     // Only if the server sent no remedy of its own.
     let remedy = match answer.code {
         Code::Unimplemented => {
-            "the server is older than this client; upgrade the server, or use the matching \
-             version of plasmavmc"
+            "the server is older than this client; upgrade the server, or use the matching version of plasmavmc"
         }
         // Servers of earlier versions name a command themselves.
         Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
@@ -191,8 +189,7 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
         |tried: &FailedAttempt| matches!(tried.cause, FailureCause::TimedOut(_) | FailureCause::ConnectionLost(_));
     match request_id {
         Some(id) if tried.iter().any(is_unknown) => remedies.push(format!(
-            "the request may have succeeded; retry with --request-id {id}, so that it runs at \
-             most once"
+            "the request may have succeeded; retry with --request-id {id}, so that it runs at most once"
         )),
         _ => {}
     }

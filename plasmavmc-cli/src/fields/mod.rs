@@ -50,7 +50,7 @@ pub fn descriptor(name: &str) -> Option<MessageDescriptor> {
     pool.as_ref()?.get_message_by_name(name)
 }
 
-/// The words that an enum has in files.
+/// The names of an enum's values in files.
 pub fn enum_names(of: &EnumDescriptor) -> Vec<String> {
     of.values().map(|value| short_name(of, value.name())).collect()
 }

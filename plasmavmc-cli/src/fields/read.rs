@@ -217,7 +217,7 @@ fn read_enum(of: &EnumDescriptor, node: &Node, path: &str) -> Result<Value, Fiel
     }
 }
 
-/// What others call it, or a flag of this program, and the name of the field. The first one that is allowed counts.
+/// Names used by other tools or by our flags, and the matching field. The first field that is allowed wins.
 const SYNONYMS: [(&str, &str); 14] = [
     ("network", "named"),
     ("network", "nics"),
@@ -264,7 +264,7 @@ pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
     }
 }
 
-/// Whether it is the same word with more behind it.
+/// Whether `known` is `word` plus a suffix that starts with an underscore.
 fn has_suffix(known: &str, word: &str) -> bool {
     known.strip_prefix(word).is_some_and(|rest| rest.starts_with('_'))
 }

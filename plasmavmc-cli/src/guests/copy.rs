@@ -19,13 +19,13 @@ use crate::private_file::PrivateFile;
 use crate::progress::ProgressLine;
 
 const CHUNK_BYTES: usize = 256 * 1024;
-/// How many pieces may wait for the server.
+/// How many chunks may be queued for the server.
 const MAX_QUEUED_CHUNKS: usize = 4;
-/// How long the server may take for a piece.
+/// How long the server may take for a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The progress of a copy that takes longer is shown.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
-/// Programs do not get special rights by being copied.
+/// Excludes setuid, setgid and sticky bits, so a copied program gains no privileges.
 const PERMISSION_MASK: u32 = 0o777;
 
 /// One side of a copy.
@@ -58,9 +58,7 @@ pub async fn run(context: &Context, from: &str, to: &str) -> Result<(), Failure>
             get(context, vm, path, file, &mut progress).await
         }
         _ => Err(Failure::Usage(
-            "exactly one path must be in a guest and the other local: specify the guest path as \
-             VM:/PATH"
-                .to_owned(),
+            "exactly one path must be in a guest and the other local: specify the guest path as VM:/PATH".to_owned(),
         )),
     }
 }
@@ -178,7 +176,7 @@ fn timeout_failure(action: &str) -> Failure {
     }
 }
 
-/// The progress, once it is worth a line.
+/// Shows progress once the copy has taken long enough.
 struct CopyProgress<'a> {
     context: &'a Context,
     action: String,

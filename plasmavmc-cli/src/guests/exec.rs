@@ -16,17 +16,17 @@ use crate::failure::{ExitKind, Failure};
 /// Servers accept requests of 1 MiB.
 const MAX_INPUT_BYTES: usize = 1_000_000;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The server gives up first, and says why.
+/// Lets the server time out first and report the reason.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// What a program left behind.
+/// The output and exit status of a program.
 #[derive(Debug)]
 pub struct ExecOutput {
     pub stdout: Vec<u8>,
     pub stderr: Vec<u8>,
     /// The output was longer than the guest agent keeps.
     is_truncated: bool,
-    /// `None`: the guest does not say it.
+    /// `None` if the guest reported no exit status.
     pub exit: Option<End>,
 }
 
@@ -56,7 +56,7 @@ pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<
     finish(context, &action, &output)
 }
 
-/// If the guest refused to start the program, the exit status says whether there is one.
+/// If the guest could not start the program, the exit status distinguishes "not found" from "not executable".
 fn with_shell_exit_code(failure: Failure) -> Failure {
     match failure {
         Failure::Rejected { action, answer } if answer.reason == "GUEST_REFUSED" => {
@@ -105,7 +105,7 @@ async fn collect_output(
     output.unwrap_or_else(|_| Err(broke_off(format!("timed out after {} s", limit.as_secs()))))
 }
 
-/// What the program gets to read. People at a terminal type into a console instead.
+/// The program's standard input. Empty on a terminal: interactive users use a console instead.
 fn standard_input() -> Result<Vec<u8>, Failure> {
     let mut input = Vec::new();
     if io::stdin().is_terminal() {
@@ -119,8 +119,7 @@ fn standard_input() -> Result<Vec<u8>, Failure> {
     match input.len() <= MAX_INPUT_BYTES {
         true => Ok(input),
         false => Err(Failure::Usage(format!(
-            "standard input exceeds {MAX_INPUT_BYTES} bytes: copy it as a file with 'plasmavmc guest \
-             cp'"
+            "standard input exceeds {MAX_INPUT_BYTES} bytes: copy it as a file with 'plasmavmc guest cp'"
         ))),
     }
 }

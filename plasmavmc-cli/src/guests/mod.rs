@@ -1,4 +1,4 @@
-//! `plasmavmc guest`: looks into guests through their agents, and repairs these.
+//! `plasmavmc guest`: inspects guests through their agents, and repairs the agents.
 
 mod copy;
 mod exec;
@@ -90,7 +90,7 @@ fn require_parts_healthy(health: &GuestHealth, is_selected: impl Fn(&str) -> boo
     }
 }
 
-/// A client of one server that can be reached. What it does is not repeated at another one, which might do it twice.
+/// A client for one reachable server. Its calls are not retried on another server, which might execute them twice.
 async fn client(context: &Context, action: &str) -> Result<GuestServiceClient<Channel>, Failure> {
     let channel = context
         .client

@@ -163,7 +163,7 @@ pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failu
     Ok(())
 }
 
-/// Pulls the image of a disk into the pool of the disk. If somebody else pulls it already, this waits for it.
+/// Pulls a disk's image into the disk's pool. If a pull is already in progress, waits for it.
 async fn pull_for_disk(context: &Context, disk: &Disk) -> Result<(), Failure> {
     let name = &disk.image;
     context

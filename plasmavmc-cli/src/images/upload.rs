@@ -1,4 +1,4 @@
-//! Sends the file of an image to a server, piece by piece, as fast as the server takes it.
+//! Uploads an image file to a server in chunks, with backpressure.
 
 use std::future::ready;
 use std::path::Path;
@@ -18,9 +18,9 @@ use crate::failure::Failure;
 use crate::progress::ProgressLine;
 
 const CHUNK_BYTES: usize = 256 * 1024;
-/// How many pieces may wait for the server.
+/// Capacity of the send queue.
 const MAX_QUEUED_CHUNKS: usize = 4;
-/// How long the server may take for a piece, and for its answer after the last one: it writes to a disk.
+/// Timeout for each chunk and for the final response. It allows for the server's disk writes.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sends a file. Returns the operation that makes it an image.
@@ -34,7 +34,7 @@ pub async fn send(context: &Context, path: &Path, mut image: ImportedFile) -> Re
         return Err(Failure::Usage(format!("{} is not a file", path.display())));
     }
     image.file_bytes = metadata.len();
-    // The server answers after the whole file, which takes longer than a call usually may.
+    // The server responds only after the whole file, which exceeds the default call timeout.
     let channel = context
         .client
         .try_servers(&action, None, |channel, _| ready(Ok(channel)))
@@ -57,7 +57,7 @@ pub async fn send(context: &Context, path: &Path, mut image: ImportedFile) -> Re
     }
 }
 
-/// Returns only if something is wrong: otherwise the server answers first.
+/// Returns only on failure: on success, the server's response arrives first.
 async fn stream_chunks(
     mut file: File,
     image: ImportedFile,

@@ -1,4 +1,4 @@
-//! A VM as a file describes it, and the parts of reading XML that all such files need.
+//! A VM definition parsed from a file, and the XML helpers that the parsers share.
 
 use std::path::PathBuf;
 
@@ -9,22 +9,22 @@ use crate::convert::allowed_name;
 
 #[derive(Debug, Default)]
 pub struct VmDefinition {
-    /// The size of a disk is 0 if only its file has it.
+    /// A disk's size is 0 if it must be read from the disk's file.
     pub vm: CreateVmRequest,
     pub uuid: String,
     /// The content of each disk, in the same order. `None`: it is blank.
     pub files: Vec<Option<DiskFile>>,
     pub uefi_vars: Option<PathBuf>,
-    /// What is different here.
+    /// How the imported VM differs from the original.
     pub notes: Vec<String>,
-    /// What cannot come along.
+    /// Devices that cannot be imported.
     pub unsupported_devices: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskFile {
     pub path: PathBuf,
-    /// As libvirt knows it. Only then may the file rest on others.
+    /// The format that libvirt declares. Backing files are allowed only if this is set.
     pub format: Option<String>,
 }
 
@@ -32,7 +32,7 @@ impl VmDefinition {
     pub fn named(given: &str) -> Self {
         let mut described = Self::default();
         described.vm.name = allowed_name(given, "vm");
-        // Nothing shows whether the guest has one.
+        // It is unknown whether the guest has an agent.
         described.vm.set_agent(AgentPolicy::Optional);
         described
     }
@@ -47,7 +47,7 @@ impl VmDefinition {
         self.files.push(file);
     }
 
-    /// `model` is the name that the other system has for the card.
+    /// `model` is the source hypervisor's name for the NIC model.
     pub fn add_nic(&mut self, network: &str, model: &str, mac: &str) {
         let (name, model) = (format!("net{}", self.vm.nics.len()), model.to_lowercase());
         let ours = if model.contains("virtio") {

@@ -1,4 +1,4 @@
-//! `plasmavmc import file`: a VM from an OVA or OVF file, from a definition of libvirt's, or from its disks alone.
+//! `plasmavmc import file`: imports a VM from an OVA or OVF file, libvirt domain XML, or bare disk images.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,7 +24,7 @@ use crate::vms::{apply_defaults, read_text};
 
 const MAX_DESCRIPTION_BYTES: u64 = 16 << 20;
 
-/// Where each file of an archive begins, and its size.
+/// Offset and size of each file in an archive.
 type ArchiveEntries = BTreeMap<PathBuf, (u64, u64)>;
 
 /// The content of each disk; `None`: it is blank.
@@ -99,7 +99,7 @@ async fn open(files: &[PathBuf]) -> Result<(VmDefinition, SourceImages), Failure
         disks => return open_disks(disks).await,
     };
     let wrong = |problem: String| Failure::Usage(format!("{}: {problem}", path.display()));
-    // A definition of libvirt's may name any file, so an appliance must not pass for one.
+    // libvirt XML may reference any file, so an appliance must never be parsed as libvirt XML.
     let definition = parse_definition(&text, has_ending(path, &["xml"])).map_err(wrong)?;
     let mut images = SourceImages::new();
     for file in &definition.files {
@@ -107,7 +107,7 @@ async fn open(files: &[PathBuf]) -> Result<(VmDefinition, SourceImages), Failure
             (None, _) => None,
             (Some(file), None) => {
                 let (path, trusted) = (path.with_file_name("").join(&file.path), file.format.as_deref());
-                // An archive that was unpacked may have had links and devices in it.
+                // An unpacked archive may contain symlinks and device nodes.
                 if trusted.is_none() && path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
                     return Err(wrong(format!("disk {} is not a regular file", path.display())));
                 }
@@ -187,7 +187,7 @@ async fn open_disks(paths: &[PathBuf]) -> Result<(VmDefinition, SourceImages), F
     Ok((definition, images))
 }
 
-/// Empty if our firmware cannot use them, which is noted.
+/// Returns no data, and adds a note, if our firmware cannot use the variables.
 fn uefi_vars(definition: &mut VmDefinition) -> Vec<u8> {
     let fits = |path: &&PathBuf| path.metadata().is_ok_and(|it| it.len() == UEFI_VARS_BYTES as u64);
     let vars = definition

@@ -1,6 +1,6 @@
-//! Reads a disk image on this machine with qemu-img, a part at a time, so that it needs no room for a raw copy.
+//! Reads a local disk image with qemu-img, one segment at a time, so that no space is needed for a full raw copy.
 //!
-//! Must never: let an image that may come from anybody name other files of this machine.
+//! Must never: let an untrusted image reference other files on this machine.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ use super::sandbox;
 use crate::failure::Failure;
 use crate::vms::shell_quote_if_needed;
 
-/// So much room is needed in the directory for temporary files.
+/// The space needed in the temporary directory.
 pub const SEGMENT_BYTES: u64 = 256 << 20;
 const CHUNK_BYTES: u64 = 512 << 10;
 const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -34,7 +34,7 @@ pub struct SourceImage {
     pub size_bytes: u64,
 }
 
-/// The raw content of a part of an image.
+/// The raw content of one segment of an image.
 pub struct RawSegment {
     file: File,
     start: u64,
@@ -60,7 +60,7 @@ fn read_sector(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
     })
 }
 
-/// Refuses what QEMU would read as zeros without a word.
+/// Rejects images that QEMU would silently read as zeros.
 fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
     const DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
     let (head, length) = match format {
@@ -74,7 +74,7 @@ fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
             "differencing disks are not supported. Merge the disk with its parent first",
         ));
     }
-    // Where its data begins, the size of a block, and how many it has.
+    // The fields are data offset, block size and block count.
     let is_vdi = format == "vdi" && number(0x40) == 0xbeda_107f;
     if is_vdi && length < number(0x158) + number(0x178) * number(0x184) {
         return Err(read_error(path, "the file is truncated"));
@@ -132,13 +132,13 @@ async fn run_sandboxed(
     }
 }
 
-/// Returns what it prints.
+/// Returns the command's stdout.
 async fn qemu_img(path: &Path, command: &mut Command, reads: &Path, writes: Option<&Path>) -> Result<Vec<u8>, Failure> {
     let output = run_sandboxed(path, command, reads, writes).await?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
         true => Ok(output.stdout),
-        // Before that, it repeats the block node.
+        // Strips the block node that qemu-img prints before the error.
         false => Err(read_error(
             path,
             stderr.rsplit("}': ").next().unwrap_or_default().trim(),
@@ -147,7 +147,7 @@ async fn qemu_img(path: &Path, command: &mut Command, reads: &Path, writes: Opti
 }
 
 impl SourceImage {
-    /// `trusted` is the format that its owner's hypervisor has for it.
+    /// `trusted` is the format that the source hypervisor declares.
     pub async fn open(path: &Path, trusted: Option<&str>) -> Result<Self, Failure> {
         let file = file_node(path)?;
         let ending = path.extension().map(|ending| ending.to_string_lossy().to_lowercase());
@@ -164,33 +164,31 @@ impl SourceImage {
             (_, Some("img") | None) => "raw",
             _ => {
                 return Err(Failure::Usage(format!(
-                    "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, \
-                     .qcow2, .raw, .img). Unpack it if it is compressed. For a .vmx or .vbox \
-                     file, export an OVA, or specify the disks",
+                    "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img). \
+                     Unpack it if it is compressed. For a .vmx or .vbox file, export an OVA, or specify the disks",
                     path.display()
                 )));
             }
         };
         let mut node = json!({ "driver": format, "file": file });
         if format == "vpc" {
-            // Otherwise QEMU goes by the geometry for most programs' files, and leaves out the end.
+            // Otherwise QEMU derives the size of most VHD files from their geometry, which cuts off the end.
             node["force_size_calc"] = "current_size".into();
         }
         check_header(path, format)?;
         Self::from_node(path, node, trusted.is_some()).await
     }
 
-    /// A VMDK that is at this place in an archive.
+    /// Opens the VMDK at `offset` in an archive.
     pub async fn open_in_archive(archive: &Path, offset: u64, size: u64) -> Result<Self, Failure> {
-        // One without a size in its header is a list of other files.
+        // A VMDK without a size in its header is a descriptor that references other files.
         if read_sector(archive, offset)?
             .strip_prefix(b"KDMV")
             .is_none_or(|rest| rest[8..16] == [0; 8])
         {
             return Err(read_error(
                 archive,
-                "the archive contains a disk that is not a VMDK. Unpack it with tar, and import \
-                 the .ovf file",
+                "the archive contains a disk that is not a VMDK. Unpack it with tar, and import the .ovf file",
             ));
         }
         let size = size.next_multiple_of(512);
@@ -232,7 +230,7 @@ impl SourceImage {
         }
         let mut command = Command::new("qemu-img");
         command.args(["check", "-q"]).arg(format!("json:{node}"));
-        // It wastes space, or its format has no check.
+        // 3: leaked clusters only. 63: the format does not support checks.
         if !matches!(
             run_sandboxed(path, &mut command, &readable, None).await?.status.code(),
             Some(0 | 3 | 63)
@@ -275,7 +273,7 @@ impl SourceImage {
         })
     }
 
-    /// Between two parts, nothing keeps a VM from starting with the image.
+    /// The image is not locked between segments, so a VM could have started on it.
     pub fn check_unchanged(&self) -> Result<(), Failure> {
         let is_same = modified(&self.path) == self.modified;
         is_same
@@ -285,7 +283,7 @@ impl SourceImage {
 }
 
 impl RawSegment {
-    /// The next piece that has data, and where it is in the disk.
+    /// Returns the next chunk that has data, and its offset in the disk.
     pub fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
         let at = match seek(&self.file, SeekFrom::Data(self.next)) {
             Err(rustix::io::Errno::NXIO) => return Ok(None),

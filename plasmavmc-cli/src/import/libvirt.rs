@@ -1,4 +1,4 @@
-//! What `virsh dumpxml` prints.
+//! Parses the output of `virsh dumpxml`.
 
 use plasmavmc_proto::api::{DiskBus, Firmware};
 use roxmltree::Node;
@@ -56,7 +56,7 @@ fn read_os(definition: &mut VmDefinition, os: Node<'_, '_>) -> Result<(), String
     }
     if attribute(os, "firmware") == "efi" || attribute(child(os, "loader"), "type") == "pflash" {
         let has_keys = |it: Node<'_, '_>| (attribute(it, "name"), attribute(it, "enabled")) == ("enrolled-keys", "yes");
-        // Whether it is on is in the variables, but only this firmware can enforce it.
+        // The UEFI variables decide whether Secure Boot is on, but only this firmware can enforce it.
         let is_secure = attribute(child(os, "loader"), "secure") == "yes" || descendants(os, "feature").any(has_keys);
         definition.vm.set_firmware(match is_secure && is_q35 {
             true => Firmware::UefiSecureBoot,
@@ -86,8 +86,7 @@ fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), St
         .is_some()
     {
         return Err(format!(
-            "disk {name} is encrypted by the host, or is a slice of a file. Convert it to a plain \
-             file first"
+            "disk {name} is encrypted by the host, or is a slice of a file. Convert it to a plain file first"
         ));
     }
     let bus = match attribute(target, "bus") {
@@ -106,7 +105,7 @@ fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), St
             .notes
             .push(format!("disk {name} is imported as a private, writable copy"));
     }
-    // As libvirt does, because a guest could write the header of another format into a raw disk.
+    // Defaults to raw as libvirt does, because a guest could write the header of another format into a raw disk.
     let format = Some(attribute(child(disk, "driver"), "type")).filter(|format| !format.is_empty());
     let (path, format) = (path.into(), Some(format.unwrap_or("raw").to_owned()));
     definition.add_disk(bus, 0, Some(DiskFile { path, format }));

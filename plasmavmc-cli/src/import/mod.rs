@@ -26,7 +26,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::vms::all_vms;
 
-/// The variables of the firmware with 4 MB. Their volume may be larger.
+/// Size of the variable store of the 4 MB firmware. Its volume may be larger.
 const UEFI_VARS_BYTES: usize = 540_672;
 
 pub async fn run(context: &Context, command: ImportCommand) -> Result<(), Failure> {
@@ -36,7 +36,7 @@ pub async fn run(context: &Context, command: ImportCommand) -> Result<(), Failur
     }
 }
 
-/// Applies the options, and says what will be different. Refuses an original with devices that cannot come along.
+/// Applies the options, and prints the differences from the source VM. Rejects a VM with unsupported devices.
 async fn apply_options(
     context: &Context,
     vm: &mut CreateVmRequest,

@@ -1,6 +1,6 @@
 //! The Open Virtualization Format, in which VMware and VirtualBox export VMs. An OVA file is a tar archive of it.
 //!
-//! Must never: name a file outside of the directory of the description, which may come from anybody.
+//! Must never: reference a file outside the directory of the descriptor, which is untrusted.
 
 use plasmavmc_proto::api::{DiskBus, Firmware};
 use plasmavmc_types::MacAddress;
@@ -37,7 +37,7 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<VmDefinition, String> {
     let mut items: Vec<Node<'_, '_>> = hardware.children().filter(applies).collect();
     // The guest boots from the first disk of the first controller.
     items.sort_by_key(|item| ["Parent", "AddressOnParent"].map(|name| text(*item, name).parse::<u32>().ok()));
-    // VirtualBox has the addresses of its cards in a section of its own.
+    // VirtualBox keeps MAC addresses in a separate section.
     let mut adapters = descendants(system, "Adapter").filter(|it| attribute(*it, "enabled") == "true");
     for item in items {
         let (quantity, subtype) = (text(item, "VirtualQuantity"), text(item, "ResourceSubType"));
@@ -78,7 +78,7 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<VmDefinition, String> {
     Ok(definition)
 }
 
-/// With colons between its digits, or without.
+/// Colons are optional.
 fn parse_mac(text: &str) -> Option<String> {
     let digits = Some(text.replace(':', "")).filter(|digits| digits.len() == 12)?;
     let [.., a, b, c, d, e, f] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
@@ -90,7 +90,7 @@ fn read_disk<'a>(definition: &mut VmDefinition, envelope: Node<'a, 'a>, resource
     let id = resource.rsplit('/').next().unwrap_or_default();
     let disk = descendants(envelope, "Disk").find(|disk| attribute(*disk, "diskId") == id);
     let disk = disk.ok_or_else(|| format!("disk {resource:?} is not defined"))?;
-    // A guest from there may have no driver for virtio.
+    // A VMware or VirtualBox guest may have no virtio driver.
     let (bus, reference) = (DiskBus::Sata, attribute(disk, "fileRef"));
     let size_mb = size_mb(attribute(disk, "capacity"), attribute(disk, "capacityAllocationUnits"));
     if reference.is_empty() {
@@ -104,8 +104,7 @@ fn read_disk<'a>(definition: &mut VmDefinition, envelope: Node<'a, 'a>, resource
     }
     if !matches!(attribute(file, "compression"), "" | "identity") || !attribute(file, "chunkSize").is_empty() {
         return Err(format!(
-            "disk {name} is compressed with gzip or split into chunks: unpack it, and import that \
-             file"
+            "disk {name} is compressed with gzip or split into chunks: unpack it, and import that file"
         ));
     }
     if !name.contains('.') || name.starts_with('.') {

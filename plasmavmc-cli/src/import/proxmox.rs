@@ -3,7 +3,7 @@
 //! ```text
 //!   the cluster accepts the VM --> copy while it runs --> shut it down --> send what has changed --> it starts here
 //! ```
-//! Must never: stop the original for a VM that the cluster refuses; let both run.
+//! Must never: stop the source VM if the cluster rejects the import; let both VMs run.
 
 use std::cell::Cell;
 
@@ -42,8 +42,7 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     }
     let is_stopped = Cell::new(false);
     let remains = format!(
-        "import cancelled, no VM was created; check the source VM with 'qm status {}' on the \
-         Proxmox host",
+        "import cancelled, no VM was created; check the source VM with 'qm status {}' on the Proxmox host",
         args.id
     );
     let copies = copy_disks(context, &source, (&plan, &args.arrival), (is_running, &is_stopped));
@@ -56,7 +55,7 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
         Err(failure) => return Err(failure),
     };
     let name = &plan.vm.name;
-    // From here on it may exist, so the original is not started again.
+    // From here on the imported VM may exist, so the source VM is not restarted.
     let ended = upload.complete().await;
     let ended = ended.inspect_err(|_| {
         screen.print_note(&format!(
@@ -71,8 +70,7 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     })?;
     if plan.starts_at_boot {
         screen.print_note(&format!(
-            "the source VM is still set to start at boot. Disable this on the Proxmox host: qm \
-             set {} --onboot 0",
+            "the source VM is still set to start at boot. Disable this on the Proxmox host: qm set {} --onboot 0",
             args.id
         ));
     }
@@ -167,8 +165,7 @@ async fn copy_pass(
             VolumeFrame::End { .. } => {
                 let name = &disk.name;
                 return Err(Failure::Usage(format!(
-                    "disk {name} is larger than its configured size: run 'qm rescan' on the \
-                     Proxmox host"
+                    "disk {name} is larger than its configured size: run 'qm rescan' on the Proxmox host"
                 )));
             }
         };

@@ -1,6 +1,6 @@
-//! The Proxmox host that a VM comes from, through ssh.
+//! Accesses the source Proxmox host over ssh.
 //!
-//! Must never: change anything there but the power of the VM.
+//! Must never: change anything on that host except the VM's power state.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::vms::shell_quote;
 
 const READ_VOLUME_SCRIPT: &str = include_str!("read_volume.pl");
-/// For a guest to shut down, for somebody to type a password, and for the next block.
+/// Applies to a guest shutdown, a password prompt, and each block.
 const SSH_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_BLOCK_BYTES: u32 = 512 * 1024;
@@ -24,7 +24,7 @@ pub struct ProxmoxVm {
     pub id: u32,
 }
 
-/// A volume there, which remembers what it has sent.
+/// Reads a volume on the Proxmox host. The remote side tracks which blocks it has sent.
 #[derive(Debug)]
 pub struct RemoteVolume {
     name: String,
@@ -33,7 +33,7 @@ pub struct RemoteVolume {
 }
 
 pub enum VolumeFrame {
-    /// Without data, it only says how far the pass is.
+    /// A block without data only reports progress.
     Block {
         offset: u64,
         data: Vec<u8>,
@@ -83,7 +83,7 @@ impl ProxmoxVm {
             Instant::now(),
         );
         self.run(&command).await?;
-        // For a VM under its HA, Proxmox only takes the request.
+        // For an HA-managed VM, Proxmox only queues the request.
         while !self.is_stopped().await? {
             if started.elapsed() > SSH_TIMEOUT {
                 return Err(self.command_error(&command, "the VM is still running"));
@@ -155,8 +155,7 @@ impl RemoteVolume {
                         .map(|_| VolumeFrame::Block { offset, data })
                 }
                 _ => Err(std::io::Error::other(
-                    "unexpected output from the host; make sure that its shell startup files \
-                     print nothing",
+                    "unexpected output from the host; make sure that its shell startup files print nothing",
                 )),
             }
         };

@@ -1,4 +1,4 @@
-//! Confines `qemu-img` while it reads an image that may come from anybody.
+//! Sandboxes `qemu-img` while it reads an untrusted image.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 
 /// Older kernels enforce as much of it as they can.
 const LANDLOCK_ABI: ABI = ABI::V4;
-/// What the program itself consists of, and asks the kernel.
+/// The program's binaries, libraries and configuration, and the kernel interfaces that it reads.
 const SYSTEM_PATHS: [&str; 9] = [
     "/usr",
     "/lib",
@@ -29,7 +29,7 @@ const SYSTEM_PATHS: [&str; 9] = [
 /// capabilities, it keeps only the one to read the files of other users.
 pub fn spawn(command: &mut Command, reads: &Path, writes: Option<&Path>) -> io::Result<Child> {
     let runtime = Handle::current();
-    // The restrictions are those of a thread, and its children inherit them.
+    // Restrictions apply per thread, and child processes inherit them.
     let confined = || {
         let _inside = runtime.enter();
         restrict(reads, writes)?;

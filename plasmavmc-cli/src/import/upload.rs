@@ -75,7 +75,7 @@ impl VmUpload {
         }
     }
 
-    /// Without data, it only shows the server that this client is alive.
+    /// A write without data is a keepalive.
     pub async fn write(&mut self, disk: &str, offset: u64, data: Vec<u8>) -> Result<(), Failure> {
         let disk = disk.to_owned();
         self.send(ImportVmRequest {

@@ -1,4 +1,4 @@
-//! What has to work in a guest after it was rebooted: `port=80`, `service=nginx`.
+//! Health checks for a guest after a reboot: `port=80`, `service=nginx`.
 
 use super::parse_port;
 

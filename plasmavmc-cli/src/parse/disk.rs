@@ -28,7 +28,7 @@ const KEYS: &[&str] = &[
     "iops",
     "bandwidth",
 ];
-/// The pool for a disk whose user names none.
+/// Used if a disk specifies no pool.
 const DEFAULT_POOL: &str = "default";
 const FORMATS: &[(&str, DiskFormat)] = &[("qcow2", DiskFormat::Qcow2), ("raw", DiskFormat::Raw)];
 const BUSES: &[(&str, DiskBus)] = &[
@@ -54,7 +54,7 @@ const DISCARD_MODES: &[(&str, DiskDiscard)] = &[("unmap", DiskDiscard::Unmap), (
 #[derive(Debug, Clone, PartialEq)]
 pub struct DiskArg {
     disk: Disk,
-    /// Whether the user has said where it is.
+    /// Whether the user specified a pool or path.
     has_location: bool,
 }
 
@@ -78,7 +78,7 @@ impl DiskArg {
         Self { disk, has_location }
     }
 
-    /// A disk from a file. If it says no place, it is a volume of the usual pool.
+    /// A disk from a spec file. Without a location, it is a volume in the default pool.
     pub fn from_disk(mut disk: Disk) -> Self {
         let has_location = disk.location.is_some();
         let volume = Volume {
@@ -91,8 +91,8 @@ impl DiskArg {
         Self { disk, has_location }
     }
 
-    /// Unless the user has chosen a place, the disk goes to the pool of the first one that the VM writes. In another pool, it
-    /// could keep the VM from failing over.
+    /// Unless the user chose a location, uses the pool of the VM's first writable volume. Another pool could prevent
+    /// failover.
     #[must_use]
     pub fn inherit_pool(mut self, others: &[Disk]) -> Self {
         let pool = others.iter().filter(|disk| !disk.read_only).find_map(|disk| {
@@ -113,8 +113,8 @@ impl DiskArg {
         self
     }
 
-    /// The disk with the name for this position in the VM's list. The volume of a disk that is added later has the
-    /// generation in its name, so that it never is the volume of a disk that was removed.
+    /// Fills in default names for the disk at `index`. The volume name of a disk added later includes the generation,
+    /// so that it never reuses the volume of a removed disk.
     pub fn into_disk(mut self, vm: &str, index: usize, generation: Option<u64>) -> Disk {
         if self.disk.name.is_empty() {
             self.disk.name = format!("disk{index}");

@@ -50,7 +50,7 @@ pub fn with_flag_names(text: &str, disks: &[Disk]) -> String {
     typed + rest
 }
 
-/// The field at the start of a text, in words, and the length of its name.
+/// Translates the field path at the start of `text`. Also returns the path's length.
 fn translate_field(text: &str, disks: &[Disk]) -> Option<(String, usize)> {
     let (index, path) = text.strip_prefix(DISKS_PREFIX)?.split_once("].")?;
     let disk = disks.get(index.parse::<usize>().ok()?)?;

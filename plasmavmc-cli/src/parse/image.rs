@@ -1,4 +1,4 @@
-//! Files of images: their format, and the name for the image.
+//! Derives an image's format and name from its file name.
 
 use plasmavmc_proto::api::ImageFormat;
 use plasmavmc_types::ImageName;
@@ -11,17 +11,16 @@ const FORMATS: &[(&str, ImageFormat)] = &[
     ("vdi", ImageFormat::Vdi),
     ("iso", ImageFormat::Iso),
 ];
-/// An ending for files of any format.
+/// Used for files of any format.
 const GENERIC_EXTENSION: &str = "img";
-/// The endings of compressed files.
+/// Extensions of compressed files.
 const COMPRESSED_EXTENSIONS: [&str; 3] = ["gz", "xz", "zst"];
 
-/// The name of an image of the cluster. People also type a file or an address here.
+/// Parses the name of a cluster image. Users sometimes pass a path or URL by mistake.
 pub fn parse_image(text: &str) -> Result<String, String> {
     match text.contains('/') {
         true => Err(format!(
-            "expected an image name; import the file first: plasmavmc image import {text} --name \
-             NAME"
+            "expected an image name; import the file first: plasmavmc image import {text} --name NAME"
         )),
         false => Ok(text.to_owned()),
     }
@@ -38,8 +37,8 @@ fn format_names() -> String {
     words.join(", ")
 }
 
-/// The format that the name of a file says. The content does not decide, because whoever made the file could then
-/// choose how it is read.
+/// The format given by the file extension. The content is never probed, because the file's author could then choose how
+/// it is read.
 pub fn format_of_file(source: &str) -> Result<ImageFormat, String> {
     let name = file_name(source);
     let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
@@ -56,7 +55,7 @@ pub fn format_of_file(source: &str) -> Result<ImageFormat, String> {
     parse_image_format(&extension).map_err(refusal)
 }
 
-/// The name of the file without its endings: `debian-12` for `/srv/debian-12.qcow2`.
+/// The file name without extensions: `debian-12` for `/srv/debian-12.qcow2`.
 pub fn image_name_of_file(source: &str) -> Result<String, String> {
     let mut name = file_name(source);
     while let Some((stem, extension)) = name.rsplit_once('.')
@@ -68,7 +67,7 @@ pub fn image_name_of_file(source: &str) -> Result<String, String> {
     name.map_err(|invalid| format!("cannot derive an image name from the file name: {invalid}; add --name"))
 }
 
-/// The last part of a path or an address.
+/// The last component of a path or URL.
 fn file_name(source: &str) -> &str {
     let path = match source.contains("://") {
         true => source.split(['?', '#']).next().unwrap_or(source),

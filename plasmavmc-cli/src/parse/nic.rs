@@ -63,7 +63,7 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
     })
 }
 
-/// The bridge of one host, `h3=vmbr0`. Without a bridge the host has no exception.
+/// Parses a per-host bridge override, `h3=vmbr0`. An empty bridge means no override.
 pub fn parse_host_bridge(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((host, bridge)) if !host.is_empty() => Ok((host.to_owned(), bridge.to_owned())),

@@ -9,7 +9,7 @@ pub struct OptionList<'a> {
 }
 
 impl<'a> OptionList<'a> {
-    /// `flags` are keys that may stand without a value; they read as `true`.
+    /// `flags` are keys that need no value; they then read as `true`.
     pub fn parse(text: &'a str, keys: &[&str], flags: &[&str]) -> Result<Self, String> {
         let mut values = BTreeMap::new();
         for part in text.split(',') {

@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use plasmavmc_proto::api::ExposedPort;
 use plasmavmc_types::AllowedPorts;
 
-/// Parses a port of the hosts and the port of the guest that it leads to.
+/// Parses a port forwarding: host port and guest port.
 pub fn parse_exposed_port(text: &str) -> Result<ExposedPort, String> {
     let number = |text: &str| text.parse::<NonZeroU16>().ok().map(|port| port.get().into());
     let exposed = text.split_once(':').and_then(|(port, guest_port)| {
@@ -15,10 +15,7 @@ pub fn parse_exposed_port(text: &str) -> Result<ExposedPort, String> {
         })
     });
     exposed.ok_or_else(|| {
-        format!(
-            "invalid port forwarding {text:?}; use PORT:GUEST_PORT, such as 8080:80, with ports \
-             from 1 to 65535"
-        )
+        format!("invalid port forwarding {text:?}; use PORT:GUEST_PORT, such as 8080:80, with ports from 1 to 65535")
     })
 }
 
@@ -28,7 +25,7 @@ pub fn parse_port(text: &str) -> Result<u16, String> {
     port.map_err(|_| format!("invalid port {text:?}; use a number from 1 to 65535, such as 8080"))
 }
 
-/// Parses the ports at which a VM accepts connections. The API has an empty text for all ports.
+/// Parses the ports on which a VM accepts connections. In the API, an empty string means all ports.
 pub fn parse_allowed_ports(text: &str) -> Result<String, String> {
     if text == "all" {
         return Ok(String::new());

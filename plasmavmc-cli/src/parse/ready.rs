@@ -1,10 +1,10 @@
-//! When a VM is ready for those that depend on it: `port:5432`, `script:pg_isready -q` or `agent`.
+//! Readiness checks that dependent VMs wait for: `port:5432`, `script:pg_isready -q` or `agent`.
 
 use plasmavmc_proto::api::ReadyWhen;
 
 use super::parse_port;
 
-/// The API has neither a port nor a script for the guest agent, which is the default.
+/// The API encodes `agent`, the default, as no port and no script.
 pub fn parse_ready_when(text: &str) -> Result<ReadyWhen, String> {
     let (port, script) = match text.split_once(':') {
         None if text == "agent" => (0, ""),

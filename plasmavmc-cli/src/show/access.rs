@@ -15,7 +15,7 @@ pub fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// The VMs of a user, and how much they may take together.
+/// A user's VM selector and quotas.
 pub fn limits_text(limits: Option<&Limits>) -> String {
     let Some(limits) = limits else {
         return "all".to_owned();

@@ -59,7 +59,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     format!("{}\n\n{}", detail.render(), members_table(&status.members, colours))
 }
 
-/// Whether all VMs that are meant to would survive the loss of any host.
+/// Whether all VMs that should fail over would survive the loss of any one host.
 fn failover_text(status: &ClusterStatus) -> String {
     const MAX_NAMES: usize = 3;
     let tolerance = status.tolerance.clone().unwrap_or_default();
@@ -93,7 +93,7 @@ pub fn host_loss_table(fates: &[VmFate], colours: bool) -> String {
     table.render(colours)
 }
 
-/// The timings for silent hosts, and the hosts whose heartbeats report different ones.
+/// The failover timings, and the hosts whose heartbeats report different ones.
 fn timings_lines(detail: &mut DetailView, status: &ClusterStatus) {
     // A server of an earlier version does not report all of them.
     if status.heartbeat_ms > 0 {
@@ -131,7 +131,7 @@ pub fn timings_table(answer: &SetTimingsResponse, colours: bool) -> String {
     table.render(colours)
 }
 
-/// What a failure would cost. Long lists are cut; the API returns them in full.
+/// The impact of a host failure. Long lists are truncated; the API returns them in full.
 fn protection_lines(detail: &mut DetailView, status: &ClusterStatus) {
     const MAX_LINES: usize = 10;
     let leases = status.leases.iter().map(|lease| {

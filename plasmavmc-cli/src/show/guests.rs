@@ -1,4 +1,4 @@
-//! What guests say about themselves, and whether they can be controlled.
+//! Formats guest information and health.
 
 use plasmavmc_proto::api::guest_part::State;
 use plasmavmc_proto::api::{GuestHealth, GuestInfo, GuestPart};
@@ -8,10 +8,10 @@ use super::images::format_bytes;
 use super::table::{Cell, CellStyle, Table, printable};
 use super::{age, format_duration_ms};
 
-/// A clock that is further off is worth a word.
+/// A larger clock offset is reported.
 const MAX_CLOCK_SKEW_MS: u64 = 1000;
 
-/// The parts in a table, and below it what to do.
+/// A table of components, followed by remedies.
 pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&["PART", "STATE", "PROBLEM"]);
     for part in &health.parts {
@@ -35,7 +35,7 @@ pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
     lines.join("\n")
 }
 
-/// What to do, once for each remedy: several parts may have the same.
+/// The remedies, without duplicates: several components may share one.
 fn remedies(parts: &[GuestPart]) -> Vec<String> {
     let mut lines = Vec::new();
     for part in parts.iter().filter(|part| !part.remedy.is_empty()) {
@@ -47,7 +47,7 @@ fn remedies(parts: &[GuestPart]) -> Vec<String> {
     lines
 }
 
-/// An answer that is younger came during the check.
+/// A more recent response arrived during the check.
 const RECENT_RESPONSE_MS: u64 = 4000;
 
 fn last_response_text(health: &GuestHealth, now_ms: u64) -> String {
@@ -57,7 +57,7 @@ fn last_response_text(health: &GuestHealth, now_ms: u64) -> String {
     }
 }
 
-/// The way to the agent, step by step.
+/// The state of each hop between the server and the guest agent.
 pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
     let channel = health.channel.clone().unwrap_or_default();
     let answers = health

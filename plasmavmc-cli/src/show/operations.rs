@@ -45,7 +45,7 @@ fn step_text(operation: &Operation) -> String {
     }
 }
 
-/// A step, with the time from the beginning of the operation until it began.
+/// A step, with its start time relative to the start of the operation.
 fn step_line(step: &OperationStep, created_at_ms: u64) -> String {
     let after = format_duration_ms(step.at_ms.saturating_sub(created_at_ms));
     format!("{after:>6}  {}", step.text)

@@ -2,7 +2,7 @@
 
 use comfy_table::{Attribute, Color, ContentArrangement, presets};
 
-/// What a value says about the health of an object.
+/// Colours a value by the health that it indicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CellStyle {
     Plain,

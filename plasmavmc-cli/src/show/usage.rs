@@ -1,4 +1,4 @@
-//! What a guest uses, as its plasmavmc-agent reports it.
+//! A guest's resource usage, as plasmavmc-agent reports it.
 
 use plasmavmc_proto::api::agent::{Period, Report, Telemetry};
 

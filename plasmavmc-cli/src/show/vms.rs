@@ -104,7 +104,7 @@ fn all_addresses(vm: &Vm) -> Vec<&str> {
     all
 }
 
-/// Those of IPv4: the others are too long for a table.
+/// IPv6 addresses are too long for a table.
 fn ipv4_addresses(vm: &Vm) -> Vec<&str> {
     let mut short = all_addresses(vm);
     short.retain(|address| !address.contains(':'));
@@ -161,7 +161,7 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
     detail.render()
 }
 
-/// Whether VMs that depend on this one may start, if it says when.
+/// Whether dependent VMs may start, if this VM has a readiness check.
 fn ready_text(vm: &Vm, now_ms: u64) -> String {
     let has_ready_check = vm.spec.iter().any(|spec| spec.ready_when.is_some());
     match vm.ready_since_ms {

@@ -22,7 +22,7 @@ use crate::show::{private_addresses, vm_line};
 use crate::{operations, progress, show};
 
 const SSH_PORT: u16 = 22;
-/// The flags for the disk `root`, as the server's refusals name them for a `--disk`.
+/// Maps `--disk` options in server errors to the flags of the `root` disk.
 const ROOT_DISK_FLAGS: [(&str, &str); 3] = [
     ("size= of root", "--size"),
     ("pool= of root", "--pool"),
@@ -117,8 +117,7 @@ async fn create_and_wait(
     if no_wait && should_start && uuid::Uuid::try_parse(&vm.operation).is_ok() {
         let operation = &vm.operation;
         let note = format!(
-            "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with \
-                 'plasmavmc op cancel'"
+            "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with 'plasmavmc op cancel'"
         );
         context.screen.print_note(&note);
     }
@@ -177,13 +176,12 @@ fn print_sync_hint(context: &Context, vm: &Vm) {
     {
         let name = &vm.name;
         context.screen.print_note(&format!(
-            "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM \
-             is protected"
+            "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM is protected"
         ));
     }
 }
 
-/// What to do for `vm ssh` if the VM does not accept its connections.
+/// A hint on how to enable `vm ssh`, if the VM's firewall blocks it.
 fn ssh_blocked_hint(spec: &VmSpec) -> Option<String> {
     let allowed = AllowedPorts::new(&spec.allowed_ports).ok()?;
     let is_exposed = spec
@@ -247,7 +245,7 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
     let (has_image, has_iso) = (args.image.is_some(), !args.isos.is_empty());
     let has_disk = !request.disks.is_empty() || !args.disks.is_empty();
     if has_image || args.size.is_some() || args.pool.is_some() || (has_iso && !has_disk) {
-        // Only an image can decide about the size.
+        // Without an image, the disk needs a size.
         let size_mb = args.size.or((!has_image).then_some(defaults.disk_mb));
         let root = DiskArg::root(args.image.unwrap_or_default(), size_mb, args.pool);
         request.disks.insert(0, root.into_disk(&request.name, 0, None));
@@ -300,7 +298,7 @@ fn add_cdroms(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<Strin
     }
 }
 
-/// Sets what neither the user nor the file has said about a VM with an image or an ISO.
+/// Fills in what neither flags nor the file specify, for a VM with an image or an ISO.
 pub fn apply_defaults(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     if request.vcpus == 0 {
         request.vcpus = defaults.vcpus;

@@ -17,7 +17,7 @@ use crate::progress::{ProgressLine, interruptible};
 
 /// No disk can have this name.
 const UEFI_VARS_FILE: &str = "uefi_vars.raw";
-/// The host first looks at all metadata of the disks.
+/// The host first scans all metadata of the disks.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Failure> {
@@ -34,7 +34,7 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
         write(context, &action, &vm, &directory),
     )
     .await;
-    // Half of a disk looks like a whole one.
+    // A partial disk file would look complete.
     let consistency = written.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
     if consistency != "off" {
         context
@@ -51,7 +51,7 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
     })
 }
 
-/// Returns in which state the file systems were.
+/// Returns the consistency level of the export.
 async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
     let mut messages = context
         .client

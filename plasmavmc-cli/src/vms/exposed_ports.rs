@@ -7,7 +7,7 @@ use crate::args::Form;
 use crate::context::Context;
 use crate::loopback::is_loopback;
 
-/// Adds the addresses of the exposed ports to a VM that was shown to a person.
+/// Prints the addresses of a VM's exposed ports, in human-readable output only.
 pub async fn print_endpoints(context: &Context, vm: &Vm) {
     let spec = vm.spec.as_ref().filter(|spec| !spec.exposed_ports.is_empty());
     let is_for_people = !context.screen.quiet && context.screen.format == Form::Table;
@@ -25,7 +25,7 @@ pub async fn print_endpoints(context: &Context, vm: &Vm) {
     }
 }
 
-/// Hosts listen where they let clients connect.
+/// Hosts expose ports on their client addresses.
 fn endpoints_text(spec: &VmSpec, hosts: &[Host]) -> Option<String> {
     let ports: Vec<String> = spec
         .exposed_ports

@@ -1,4 +1,4 @@
-//! How people log in to a guest: what cloud-init is told about its user, and the keys that the guest then accepts.
+//! Guest login: the cloud-init user and its authorized SSH keys.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use crate::args::GuestArgs;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Adds what the flags say to what a file says.
+/// Applies the flags on top of the settings from a file.
 pub fn apply_flags(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Failure> {
     if let Some(user) = args.user {
         cloud_init.user = user;
@@ -29,8 +29,8 @@ pub fn apply_flags(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Fa
     Ok(())
 }
 
-/// If neither the flags nor a file have an SSH key, the server adds those of the cluster. If there are none, the guest
-/// gets those of the person who types.
+/// If neither flags nor a file specify an SSH key, the server adds the cluster's keys. If the cluster has none, the
+/// local user's keys are used.
 pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Result<(), Failure> {
     if !cloud_init.ssh_keys.is_empty() {
         return Ok(());
@@ -65,7 +65,7 @@ pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Resul
     Ok(())
 }
 
-/// Reads user data. cloud-init ignores a #cloud-config that is not YAML, and nobody would be told.
+/// Reads and validates user data, because cloud-init silently ignores a #cloud-config that is not valid YAML.
 fn read_user_data(file: &Path) -> Result<String, Failure> {
     let text = read(file)?;
     if text.starts_with("#cloud-config")
@@ -79,7 +79,7 @@ fn read_user_data(file: &Path) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// The private keys in ~/.ssh that a guest accepts, if it accepts these public ones.
+/// The private keys in ~/.ssh that match the `accepted` public keys.
 pub fn local_private_keys(accepted: &[String]) -> Vec<PathBuf> {
     ssh_directory()
         .map(|directory| private_keys(&directory, accepted))
@@ -95,7 +95,7 @@ fn private_keys(directory: &Path, accepted: &[String]) -> Vec<PathBuf> {
     fitting.filter_map(|(file, _)| private_key_path(&file)).collect()
 }
 
-/// The private key that belongs to the file of a public one, if it has the usual name.
+/// The private key next to a public key file: the same name without `.pub`.
 pub fn private_key_path(public: &Path) -> Option<PathBuf> {
     let private = public.with_extension("");
     (is_public_key(public) && private.is_file()).then_some(private)
@@ -108,7 +108,7 @@ pub fn key_comment(key: &str) -> Option<&str> {
 
 /// The keys that a flag such as `--ssh-key` gives, as text or as a file.
 pub fn keys_from_arg(flag: &str, given: &str) -> Result<Vec<String>, Failure> {
-    // A private key is not the name of a file either, and must not appear in a message about a missing one.
+    // A private key must not be treated as a path, or it would appear in the "file not found" error.
     let is_key = given.starts_with("-----BEGIN") || SshKey::new(given.trim()).is_ok();
     match is_key {
         true => parse_keys(given).map_err(|problem| Failure::Usage(format!("{flag}: {problem}"))),
@@ -132,7 +132,7 @@ fn parse_keys(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// Where ssh has the keys of the person who types.
+/// The local user's `~/.ssh`.
 fn ssh_directory() -> Option<PathBuf> {
     std::env::var_os("HOME").map(|home| Path::new(&home).join(".ssh"))
 }

@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{explain_text, usage_text, vm_text, vms_table};
 
-/// The VM as it is now. `action` is why it is asked for, in case of a failure.
+/// Fetches the current state of a VM. `action` is the context for error messages.
 pub async fn fetch_vm(context: &Context, action: &str, vm: &str) -> Result<Vm, Failure> {
     let request = GetVmRequest {
         id: vm.to_owned(),

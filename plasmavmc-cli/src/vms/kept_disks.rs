@@ -1,12 +1,12 @@
-//! The command that gives the kept disks of a deleted VM to a new one.
+//! Builds the command that attaches the kept disks of a deleted VM to a new VM.
 
 use plasmavmc_proto::api::{AgentPolicy, Firmware, Nic, NicModel, VmSpec, nic};
 
 use super::ssh::shell_quote;
 use crate::parse::format_size_mb;
 
-/// The last step of a deletion, with the whole command on a line of its own. The server names only the options for the
-/// disks, and the host that has them.
+/// Expands the last step of a deletion into a full `vm create` command on its own line. The server supplies only the
+/// disk options and their host.
 pub fn with_create_command(step: &str, deleted: &VmSpec) -> String {
     let Some(at) = step.find("--disk ") else {
         return step.to_owned();
@@ -17,7 +17,7 @@ pub fn with_create_command(step: &str, deleted: &VmSpec) -> String {
     lines.trim_end().to_owned()
 }
 
-/// Creates a VM like this one, as far as there are options for it, but without its disks.
+/// A command that recreates this VM without its disks, as far as flags can express it.
 fn create_command(spec: &VmSpec) -> String {
     let memory = format_size_mb(spec.memory_mb);
     let mut command = format!(

@@ -1,4 +1,4 @@
-//! `--wait`: follows a VM until its guest has got as far as the user wants.
+//! `--wait`: polls a VM until its guest reaches the requested boot milestone.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::show::{private_addresses, vm_line};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SSH_PORT: u16 = 22;
-/// How long a VM may still be shown as it was before a reboot.
+/// How long a VM's status may remain stale after a reboot.
 const STALE_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const STALE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How far a VM has got, as a sentence.
+/// Whether a VM has reached a milestone, with a message for the user.
 #[derive(Debug, PartialEq)]
 enum MilestoneStatus {
     Reached(String),
@@ -56,7 +56,7 @@ pub async fn wait_for_milestone(context: &Context, vm: &str, milestone: Mileston
     Ok(())
 }
 
-/// Waits until the cluster shows nothing any more that the guest said before a reboot, which takes a moment.
+/// Waits until the guest status from before the reboot is cleared.
 pub async fn wait_for_fresh_status(context: &Context, vm: &str) {
     let forgotten = async {
         while let Ok(found) = fetch_vm(context, "get the VM", vm).await
@@ -66,7 +66,7 @@ pub async fn wait_for_fresh_status(context: &Context, vm: &str) {
             sleep(STALE_POLL_INTERVAL).await;
         }
     };
-    // Afterwards, what is shown is new in any case.
+    // After the timeout, the status is fresh anyway.
     let _ = timeout(STALE_STATUS_TIMEOUT, forgotten).await;
 }
 
@@ -135,7 +135,7 @@ fn address_status(vm: &Vm) -> MilestoneStatus {
     }
     match private_addresses(vm).next() {
         Some(address) => MilestoneStatus::Pending(format!("{name} is running, but is not responding at {address} yet")),
-        // Its router gives it an address that only the guest knows.
+        // An external router assigns the address, so only the guest knows it.
         None => no_agent_status(vm),
     }
 }
@@ -162,16 +162,14 @@ fn cloud_init_status(vm: &Vm) -> MilestoneStatus {
     }
 }
 
-/// What is wanted is known only from a guest agent, which does not answer.
+/// The status of a milestone that needs the guest agent, while the agent is not responding.
 fn no_agent_status(vm: &Vm) -> MilestoneStatus {
     let name = &vm.name;
     let policy = vm.spec.as_ref().map(|spec| spec.agent());
     match policy {
         Some(AgentPolicy::None) => {
-            let what = format!(
-                "{name} is running, but this check requires a guest agent, and the VM has none \
-                 (--agent none)"
-            );
+            let what =
+                format!("{name} is running, but this check requires a guest agent, and the VM has none (--agent none)");
             MilestoneStatus::Unreachable(ExitKind::Refused, what)
         }
         _ => MilestoneStatus::Pending(format!("{name} is running, but its guest agent is not responding yet")),

@@ -160,12 +160,12 @@ fn confirm_deletion(vm: &Vm, args: &DeleteArgs) -> Result<(), Failure> {
     ))
 }
 
-/// The words for an action.
+/// Describes an action in messages.
 pub struct ActionSummary<'a> {
     verb: &'static str,
     past_tense: &'static str,
     vm: &'a str,
-    /// What the VM was like whose disks are kept.
+    /// The spec of a deleted VM whose disks are kept.
     kept_spec: Option<VmSpec>,
 }
 

@@ -24,11 +24,11 @@ use crate::failure::{ExitKind, Failure};
 use crate::show::private_addresses;
 
 const CHUNK_BYTES: usize = 64 * 1024;
-/// How many pieces may wait for the server.
+/// Capacity of the send queue.
 const MAX_QUEUED_CHUNKS: usize = 4;
 /// How long a guest may take until its services answer. The first boot takes minutes, and installs packages.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// People are told soon that this waits: the server itself tries for some seconds before it answers.
+/// Short, because the server itself retries for several seconds before it responds.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -43,7 +43,7 @@ pub async fn run(context: &Context, args: ProxyArgs) -> Result<(), Failure> {
     relay(connection, tokio::io::stdin(), tokio::io::stdout()).await
 }
 
-/// Connects to the guest, and says that it waits if that takes longer.
+/// Connects to the guest, and prints a notice if that takes long.
 async fn connect(context: &Context, args: &ProxyArgs) -> Result<GuestTunnel, Failure> {
     let mut connecting = pin!(connect_with_retry(context, args));
     tokio::select! {

@@ -65,7 +65,7 @@ fn timeout_seconds(timeout: Option<Duration>) -> u32 {
     timeout.map_or(0, |timeout| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX).max(1))
 }
 
-/// Does it to the VMs that the user named. Each guest has to reach `until` and pass `checks` before the next VM.
+/// Runs the command on the selected VMs. Each guest must reach `until` and pass `checks` before the next VM begins.
 pub async fn run(
     context: &Context,
     command: PowerCommand,

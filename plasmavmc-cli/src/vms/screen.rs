@@ -1,6 +1,6 @@
-//! `plasmavmc vm screen`: the screen of a VM at a port of this machine, for VNC programs.
+//! `plasmavmc vm screen`: serves a VM's display on a local port for VNC viewers.
 //!
-//! Each program that connects gets a connection of its own to the VM, through any server.
+//! Each viewer gets its own connection to the VM, through any server.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
@@ -16,7 +16,7 @@ use crate::args::ScreenArgs;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// How many programs may show the screen at the same time.
+/// Limit of concurrent viewers.
 const MAX_VIEWERS: usize = 8;
 
 pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
@@ -29,8 +29,7 @@ pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     let url = format!("vnc://{address}");
     context.screen.print_value(&url, || url.clone())?;
     context.screen.print_note(
-        "open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C \
-             to disconnect",
+        "open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C to disconnect",
     );
     tokio::select! {
         served = serve(context, &args.vm, listener) => served,
@@ -39,7 +38,7 @@ pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     }
 }
 
-/// Connects every program that comes to the screen.
+/// Accepts viewers and connects each to the display.
 async fn serve(context: &Context, vm: &str, listener: TcpListener) -> Result<(), Failure> {
     TcpListenerStream::new(listener)
         .map_err(|error| Failure::io("accept a connection", error))
@@ -56,13 +55,13 @@ async fn relay_viewer(context: &Context, vm: &str, viewer: TcpStream) -> Result<
     let connection = open(&context.client, vm, Target::Screen(true)).await?;
     let (from_viewer, to_viewer) = viewer.into_split();
     match relay(connection, from_viewer, to_viewer).await {
-        // The program was closed.
+        // The viewer was closed.
         Err(Failure::Io { .. }) => Ok(()),
         ended => ended,
     }
 }
 
-/// Starts a program that shows the screen, if this machine has one and somebody sits in front of it.
+/// Starts a VNC viewer, if one is installed and there is a graphical session.
 fn start_viewer(address: SocketAddr) -> Option<Child> {
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     if !is_set("DISPLAY") && !is_set("WAYLAND_DISPLAY") {
@@ -80,7 +79,7 @@ fn start_viewer(address: SocketAddr) -> Option<Child> {
     programs.into_iter().find_map(start)
 }
 
-/// Returns when the user has closed the program. One that failed may be replaced by another one.
+/// Returns when the user closes the viewer. If the viewer fails, keeps waiting so that another can connect.
 async fn wait_for_viewer(viewer: Option<Child>) {
     if let Some(mut viewer) = viewer
         && viewer.wait().await.is_ok_and(|status| status.success())

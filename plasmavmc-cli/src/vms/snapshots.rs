@@ -62,9 +62,8 @@ pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Fai
 pub fn warn_of_undo(context: &Context, vm: &str, snapshots: &[Snapshot]) {
     if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT) {
         context.screen.print_note(&format!(
-            "This permanently deletes the disks that {vm} had before the restore or revert {} \
-             ago. To keep those instead of the current ones, first run: plasmavmc vm snapshot \
-             revert {vm} {UNDO_SNAPSHOT}",
+            "This permanently deletes the disks that {vm} had before the restore or revert {} ago. To keep those \
+             instead of the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO_SNAPSHOT}",
             age(now_ms(), undo.created_at_ms)
         ));
     }

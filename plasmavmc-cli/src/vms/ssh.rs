@@ -1,5 +1,5 @@
-//! `plasmavmc vm ssh`: becomes the program `ssh`, which reaches the guest through `plasmavmc vm proxy`, or directly if
-//! the VM has no card in a private network.
+//! `plasmavmc vm ssh`: execs `ssh`, which reaches the guest through `plasmavmc vm proxy`, or directly if the VM has no
+//! NIC in a private network.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
     }
     let program = std::env::current_exe().map_err(|error| Failure::io("locate the plasmavmc executable", error))?;
     let servers: Vec<&str> = context.client.servers().iter().map(|server| server.address()).collect();
-    // ssh replaces what follows a percent sign.
+    // ssh expands `%` tokens.
     let word = |text: &str| shell_quote(text).replace('%', "%%");
     let route = match (private_addresses(&vm).next(), vm.guest_addresses.first()) {
         (None, Some(address)) => format!("HostName={address}"),
@@ -53,7 +53,7 @@ pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
         ssh.arg("-o").arg(option);
     }
     let cloud_init = vm.spec.and_then(|spec| spec.cloud_init).unwrap_or_default();
-    // By itself, ssh finds only files with the usual names.
+    // By default, ssh finds only keys with standard file names.
     for key in local_private_keys(&cloud_init.ssh_keys) {
         ssh.arg("-i").arg(key);
     }

@@ -53,8 +53,7 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
     let has_others = has_others || args.board != BoardArgs::default() || args.policy != PolicyArgs::default();
     if changes.is_empty() && !has_others {
         return Err(Failure::Usage(format!(
-            "nothing to change in {}; specify an option such as --memory 8G: see 'plasmavmc vm \
-             update --help'",
+            "nothing to change in {}; specify an option such as --memory 8G: see 'plasmavmc vm update --help'",
             args.vm
         )));
     }
@@ -80,7 +79,7 @@ fn apply_sets(spec: &VmSpec, changes: &[String]) -> Result<SpecUpdate, Failure> 
     set_all(spec, changes).map_err(|error| Failure::Usage(format!("--set {error}")))
 }
 
-/// Only the VM itself shows how many entries its lists have.
+/// Changes that index into a list can only be validated against the VM's actual spec.
 fn has_list_index(changes: &[String]) -> bool {
     changes
         .iter()
@@ -119,7 +118,7 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
         .extend((!args.labels.is_empty()).then(|| "labels".to_owned()));
     images::pull_missing(context, &changed.spec.disks).await?;
     if changed.fields.is_empty() {
-        // Everything is as wanted. Without a field, the request would be about all of them.
+        // Nothing changed, but an empty mask would select all fields.
         changed.fields.push("agent".to_owned());
     }
     let request = UpdateVmRequest {
@@ -217,7 +216,7 @@ fn change_devices(changed: &mut SpecUpdate, args: &UpdateArgs, generation: u64) 
     Ok(())
 }
 
-/// Takes discs out of their drives, puts another one in, and adds drives.
+/// Ejects media, inserts an ISO, and adds drives.
 fn change_cdroms(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {
     let SpecUpdate { spec, fields } = changed;
     for name in &args.eject {
@@ -255,7 +254,7 @@ fn change_cdroms(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Fail
     Ok(())
 }
 
-/// Closes ports of the hosts, and opens others. One that is open already gets another port of the guest.
+/// Removes and adds port forwardings. A host port that is already exposed is redirected to the new guest port.
 fn change_ports(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {
     let ports = &mut changed.spec.exposed_ports;
     for port in &args.unexpose {
@@ -281,8 +280,8 @@ fn free_index(prefix: &str, taken: &[String]) -> usize {
     (0..=taken.len()).find(is_free).unwrap_or_default()
 }
 
-/// Waits until a running VM has applied what it can apply now, and prints what takes effect later. A VM that failed is
-/// started again with the change: then its state is shown, and not the old failure.
+/// Waits until a running VM has applied its live changes, and prints the pending ones. A failed VM is restarted with
+/// the change, so its new state is shown instead of the old failure.
 async fn wait_until_applied(context: &Context, mut vm: Vm, args: &UpdateArgs) -> Result<(), Failure> {
     let generation = vm.generation;
     let started = Instant::now();
@@ -332,9 +331,9 @@ fn wait_timeout(context: &Context, vm: &Vm, args: &UpdateArgs) -> Duration {
     let removals = u32::try_from(args.remove.len()).unwrap_or(u32::MAX);
     let longest = match vm.state() {
         _ if !vm.power_on => Duration::ZERO,
-        // A guest may take its time to release each of them, whatever else waits.
+        // Each hot-unplug may take the full timeout, regardless of other pending changes.
         State::Running if removals > 0 => APPLY_TIMEOUT.saturating_mul(removals),
-        // What does not work yet is tried again, but may take for ever.
+        // Pending changes are retried, but may never succeed.
         State::Running if pending_changes(vm).next().is_some() => RETRY_TIMEOUT,
         State::Running => APPLY_TIMEOUT,
         State::Failed => RESTART_TIMEOUT,

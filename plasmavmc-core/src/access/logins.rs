@@ -1,4 +1,4 @@
-//! Which logins of browsers are valid, and how they begin and end.
+//! Validation, creation and revocation of browser logins.
 //!
 //! ```text
 //!   password ----------+
@@ -14,10 +14,10 @@ use crate::view::ClusterView;
 
 pub const LINK_TTL_MS: u64 = 15 * 60 * 1000;
 pub const BROWSER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
-/// One owner has at most so many logins and links.
+/// The maximum number of logins and links per owner.
 const MAX_LOGINS: usize = 64;
 
-/// Whom a valid login stands for.
+/// The identity that a valid login authenticates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoginPrincipal<'a> {
     Root,
@@ -36,8 +36,7 @@ pub fn principal<'a>(view: &'a ClusterView, login: &Login, authority: &str, now_
     (user.created_at_ms == *created_at_ms && !user.is_expired(now_ms)).then_some(LoginPrincipal::User(user))
 }
 
-/// Stores a login. If its owner has too many, the one that would end first ends now, but not that
-/// of the same browser.
+/// Stores a login. If its owner has too many, evicts the one that expires first, but never that of the same browser.
 pub fn add(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) -> Transaction {
     let owned = || {
         view.logins

@@ -1,5 +1,4 @@
-//! Replacing the key of the cluster: when a host shows certificates of the new authority, and when the old one is
-//! dropped.
+//! Rotation of the cluster's key: when a host presents certificates of the new CA, and when the old CA is dropped.
 //!
 //! ```text
 //!   Offered   hosts get the new authority, and accept both
@@ -13,9 +12,9 @@ use crate::values::{KeyRotation, KeyRotationStep};
 /// What a host does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RekeyAction {
-    /// Show certificates of the authority that it only accepts so far.
+    /// Present certificates of the new CA, which so far it only trusts.
     ActivateNext,
-    /// Accept only the authority whose certificates it shows.
+    /// Trust only the CA whose certificates it presents.
     DropOthers,
 }
 
@@ -41,7 +40,7 @@ pub fn next_action(change: Option<&KeyRotation>, authorities: &HostAuthorities) 
         .then_some(RekeyAction::DropOthers)
 }
 
-/// The hosts that do not show certificates of this authority, or do not say so. The old one may be dropped once there
+/// The hosts that do not present certificates of this CA, or have not reported it. The old CA may be dropped once there
 /// are none.
 pub fn lagging_hosts<'a>(authority: &str, hosts: &'a [(String, Option<String>)]) -> Vec<&'a str> {
     let behind = hosts.iter().filter(|(_, active)| active.as_deref() != Some(authority));

@@ -1,7 +1,7 @@
 //! Which VMs a caller sees, and how much they may use.
 //!
-//! A user can be limited to the VMs with one label. For such a user, other VMs do not exist. Whoever looks for a VM, or
-//! shows one, asks [`Scope`].
+//! A user can be limited to the VMs with one label. For such a user, other VMs do not exist. All code that looks up or
+//! shows a VM checks [`Scope`].
 //!
 //! Must never: give a limited user the name of another VM.
 
@@ -21,10 +21,10 @@ use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::visible::running_memory_mb;
 
-/// What messages to a limited user call another VM.
+/// The name of a hidden VM in messages to a limited user.
 const REDACTED_NAME: &str = "of-another-user";
 
-/// The VMs that a caller sees and touches.
+/// The VMs that a caller can see and modify.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Scope {
     #[default]
@@ -53,7 +53,7 @@ impl Scope {
         *self != Self::All
     }
 
-    /// The defaults for a new VM of the caller, who may be limited to other networks than the usual one.
+    /// The defaults for a new VM of the caller, who may not be allowed to use the default network.
     pub fn vm_defaults(&self, view: &ClusterView) -> VmDefaults {
         let mut defaults = VmDefaults::default();
         if let Self::Limited { user, .. } = self
@@ -66,7 +66,7 @@ impl Scope {
         defaults
     }
 
-    /// Whether a VM with this specification is one of them.
+    /// Whether a VM with this spec is in scope.
     pub fn contains(&self, spec: &VmSpec) -> bool {
         match self {
             Self::All => true,
@@ -79,8 +79,8 @@ impl Scope {
         !self.is_limited() || record.is_some_and(|record| self.contains(record.value.spec()))
     }
 
-    /// Whether the caller may hear of a VM through the id of an operation or a request. Only those who began it, or saw
-    /// its VM, know this id. So it is enough for a VM that is gone, which has no labels any more.
+    /// Whether the caller may learn about a VM through an operation or request id. Only those who started it, or could
+    /// see its VM, know that id. So the id suffices for a removed VM, which has no labels any more.
     pub fn is_visible_or_removed(&self, view: &ClusterView, vm: VmId) -> bool {
         let is_gone = view.vms.get(&vm).is_none_or(|vm| vm.record.is_none());
         is_gone || self.can_see(view, vm)
@@ -104,13 +104,13 @@ impl Scope {
             || operation.vm().is_some_and(|vm| self.is_visible_or_removed(view, vm))
     }
 
-    /// The cluster, to check a request against and to explain it: other VMs take their room, addresses and ports, but
-    /// cannot be found by name or number, and messages do not name them.
+    /// The view for validating a request and explaining errors. Other VMs still use capacity, addresses and ports, but
+    /// cannot be found by name or number, and their names are redacted.
     pub fn redacted_view<'a>(&self, view: &'a ClusterView) -> Cow<'a, ClusterView> {
         if !self.is_limited() {
             return Cow::Borrowed(view);
         }
-        // Requests and audit records are many, and nobody is told of them here.
+        // Requests and audit records are left out: they are numerous and not needed here.
         let mut redacted = ClusterView {
             revision: view.revision,
             config: view.config.clone(),
@@ -139,9 +139,8 @@ impl Scope {
         Cow::Owned(redacted)
     }
 
-    /// Checks the limits of the user before a VM gets this specification. If the VM takes more than before, the
-    /// transaction also writes the record of the user: so of two such changes at once only one succeeds, and the other
-    /// one is decided again.
+    /// Checks the user's limits before a VM gets this spec. If its usage grows, the transaction also rewrites the
+    /// user's record, so only one of two concurrent changes commits and the other is retried.
     pub fn charge_vm(
         &self,
         view: &ClusterView,
@@ -160,7 +159,7 @@ impl Scope {
         }
     }
 
-    /// Checks that the limits leave room for `count` new VMs like this one. `vm` is an id that no VM has.
+    /// Checks that the quota allows `count` new VMs like this one. `vm` is an unused id.
     pub fn check_clones(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
         self.charge(
             view,
@@ -172,7 +171,7 @@ impl Scope {
         .map(drop)
     }
 
-    /// Refuses a user with a disk quota what takes space that the quota cannot count.
+    /// Rejects an action whose disk usage cannot be accounted for, if the user has a disk quota.
     pub fn require_no_disk_quota(&self, view: &ClusterView, what: &str) -> Result<(), Rejection> {
         let Self::Limited { user, .. } = self else {
             return Ok(());
@@ -232,9 +231,8 @@ impl Scope {
             let is_limited = quota > 0 && more > 0;
             if is_limited && used + more > quota {
                 let message = format!(
-                    "{what} quota exceeded for user {user}: limit {quota}{unit}, {used}{unit} in \
-                     use, {more}{unit} more requested. Free up resources, or ask an admin to \
-                     raise the quota"
+                    "{what} quota exceeded for user {user}: limit {quota}{unit}, {used}{unit} in use, {more}{unit} \
+                     more requested. Free up resources, or ask an admin to raise the quota"
                 );
                 return Err(rejection(Code::ResourceExhausted, "QUOTA_EXCEEDED", message));
             }
@@ -264,7 +262,7 @@ fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
     Some(view.vms.get(&vm)?.record.as_ref()?.value.spec())
 }
 
-/// Refuses what would take something from other users, unless the VM has it already.
+/// Rejects networks and priorities that the user may not use, unless the VM already has them.
 fn check_privileges(
     user: &UserName,
     limits: &UserScope,
@@ -309,18 +307,16 @@ fn check_foreign_labels(
         |label: &_| Some(*label) != own && has(requested, *label) && !before.is_some_and(|it| has(it, *label));
     match labels.map(|(_, label)| label).find(is_taken) {
         Some((key, value)) => {
-            let message = format!(
-                "the label {key}={value} assigns the VM to another user, which requires the admin \
-                 role"
-            );
+            let message =
+                format!("the label {key}={value} assigns the VM to another user, which requires the admin role");
             Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
         }
         None => Ok(()),
     }
 }
 
-/// What a VM takes with this specification: VMs, MB of memory, and MB of disks. A running VM has its memory until its next
-/// start, and a snapshot can grow as large as the disks.
+/// The quota usage of a VM with this spec: VM count, MB of memory, MB of disk. A running VM keeps its memory until its
+/// next start, and a snapshot can grow as large as the disks.
 fn quota_usage(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
     let being_taken = snapshots::disk_jobs(view, vm).filter(|(_, work)| matches!(work, DiskTask::Snapshot { .. }));

@@ -7,7 +7,7 @@ use plasmavmc_types::{Disk, VmId, VmSpec, Volume};
 use super::AdmissionError;
 use crate::view::ClusterView;
 
-/// Refuses a specification that disks which exist cannot meet as they are.
+/// Rejects a spec that is incompatible with the VM's existing disks.
 pub fn check_existing_disks(view: &ClusterView, id: VmId, spec: &VmSpec) -> Result<(), AdmissionError> {
     let Some((vm, record)) = view.vms.get(&id).and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
         return Ok(());
@@ -70,8 +70,7 @@ fn check_same_image(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> R
         return Err(AdmissionError::Field {
             field: format!("disks[{index}].image"),
             problem: format!(
-                "is {}, but disk {} was already created from {}: add a new disk with a different \
-                 volume instead",
+                "is {}, but disk {} was already created from {}: add a new disk with a different volume instead",
                 name(disk),
                 existing.name,
                 name(existing)

@@ -1,5 +1,4 @@
-//! What of a host a specification reaches: only an admin may give a VM files, kernels, bridges or certain ports of the
-//! host.
+//! Access to host resources: only an admin may give a VM host files, kernels, bridges or privileged ports.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +7,7 @@ use plasmavmc_types::{DiskLocation, NicNetwork, Role, VmSpec};
 use crate::admission::AdmissionError;
 use crate::vms::lifecycle::Rejection;
 
-/// Refuses what the VM did not have before.
+/// Rejects host resources that the VM did not have before, unless the caller is an admin.
 pub fn check_host_access(role: Role, requested: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {
     if role >= Role::Admin {
         return Ok(());
@@ -17,7 +16,7 @@ pub fn check_host_access(role: Role, requested: &VmSpec, before: Option<&VmSpec>
     if let Some(what) = host_resources(requested).difference(&existing).next() {
         return Err(Rejection::needs_admin(format!("give a VM access to {what} on a host")).into());
     }
-    // It could be that of the router, or of any other machine in the network.
+    // A custom MAC address could spoof the router, or any other machine in the network.
     let had = |mac| before.is_some_and(|before| before.nics.iter().any(|nic| nic.mac == mac));
     match requested
         .nics
@@ -35,7 +34,7 @@ fn host_resources(spec: &VmSpec) -> BTreeSet<String> {
         DiskLocation::Volume { .. } => None,
     };
     let files = spec.locations().filter_map(file);
-    // A file that an admin gave to be read must not become one that the guest writes.
+    // A file that an admin attached read-only must not become writable.
     let written = spec.disks.iter().filter(|disk| !disk.read_only);
     let written = written.filter_map(|disk| Some(format!("{} (writable)", file(&disk.location)?)));
     let boots = spec.direct_boot.iter();
@@ -43,7 +42,7 @@ fn host_resources(spec: &VmSpec) -> BTreeSet<String> {
     let kernels = kernels.map(|path| format!("the kernel {}", path.display()));
     let bridges = spec.nics.iter().filter_map(|nic| match &nic.network {
         NicNetwork::Bridge(bridge) => Some(format!("the bridge {bridge}")),
-        // Its guest connects as a program of the host does, also to the loopback interface and to file servers.
+        // The guest connects like a host process, so it also reaches the loopback interface and file servers.
         NicNetwork::User => Some("the user-mode network".to_owned()),
         NicNetwork::Named(_) => None,
     });

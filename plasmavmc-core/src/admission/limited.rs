@@ -1,4 +1,4 @@
-//! What a user who is limited to the VMs with one label may not do with them.
+//! Restrictions for users who are limited to the VMs with one label.
 
 use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
 

@@ -42,7 +42,7 @@ pub enum AdmissionError {
 }
 
 impl AdmissionError {
-    /// Adds a mistake in a field to `checks`, so that all are reported together. Returns any other error.
+    /// Adds a field error to `checks`, so that all are reported together. Returns any other error.
     pub fn collect(self, checks: &mut Validator, object: &str) -> Result<(), Self> {
         match self {
             Self::Invalid(invalid) => drop(checks.take::<()>(object, Err(invalid))),
@@ -113,9 +113,9 @@ pub struct NewVm {
     pub number: Option<VmNumber>,
     /// The cluster chooses the number of replicas.
     pub has_default_replicas: bool,
-    /// So many free addresses are left to concurrent requests.
+    /// The number of free addresses to skip, which leaves them to concurrent requests.
     pub skipped_addresses: usize,
-    /// The mistakes in the other fields of the request.
+    /// Validation errors in the other fields of the request.
     pub checks: Validator,
 }
 

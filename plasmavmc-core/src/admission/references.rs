@@ -147,10 +147,7 @@ mod tests {
         check(
             &cluster,
             |fields| fields.disks = vec![disk("defalt")],
-            &[
-                "disks[0].location refers to pool 'defalt', which does not exist on any host; \
-                 available: default, nas",
-            ],
+            &["disks[0].location refers to pool 'defalt', which does not exist on any host; available: default, nas"],
         );
         let lan = |name: &str| NicNetwork::Named(ShortName::new(name).unwrap());
         let bridge = |name: &str| NicNetwork::Bridge(BridgeName::new(name).unwrap());
@@ -168,10 +165,7 @@ mod tests {
         check(
             &Cluster::of_hosts(1),
             |fields| fields.nics = vec![nic(bridge("br1"))],
-            &[
-                "nics[0].network refers to bridge 'br1', which does not exist on any host; \
-                 available: none",
-            ],
+            &["nics[0].network refers to bridge 'br1', which does not exist on any host; available: none"],
         );
         // A host that has not reported yet may have it.
         let mut new = cluster;

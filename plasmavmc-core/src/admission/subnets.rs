@@ -9,7 +9,7 @@ use plasmavmc_types::{HostName, HostRecord, Network, NetworkKind, PrivateNetwork
 use crate::admission::AdmissionError;
 use crate::view::ClusterView;
 
-/// Refuses a new network that would be in the way of something else.
+/// Rejects a new network that conflicts with the hosts or another network.
 pub fn check_conflicts(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
     check_hosts_exist(view, network, None)?;
     check_overlap(view, network)?;
@@ -26,8 +26,7 @@ pub fn allocate_private_network(view: &ClusterView) -> Result<PrivateNetwork, Va
         Some((number, subnet)) => PrivateNetwork::new(number, subnet, true),
         None => Err(ValidationError::new(
             "subnet",
-            "cannot be assigned automatically: all subnets from 10.90.1.0/24 to 10.90.255.0/24 \
-             are in use",
+            "cannot be assigned automatically: all subnets from 10.90.1.0/24 to 10.90.255.0/24 are in use",
         )),
     }
 }

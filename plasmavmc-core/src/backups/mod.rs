@@ -25,23 +25,23 @@ pub const OPEN_LABEL: &str = "backup-open";
 const RETRY_MS: u64 = 10 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
-/// In so many weeks, the weekly check reads all data.
+/// The number of weeks that the weekly check takes to read all data.
 pub const CHECK_PARTS: u32 = 13;
-/// The part of the time in which a backup reads while guests use their disks.
+/// The percentage of time that a backup may spend reading while guests use their disks.
 const DEFAULT_READ_PERCENT: u32 = 5;
-/// However busy the guests keep the storage, the backup has to end.
+/// Caps the throttling, so that a backup finishes however busy the storage is.
 const MAX_BLOCK_TIME: Duration = Duration::from_millis(500);
 
 /// A backup may be this much older than the interval of its plan, or twice as old if the interval is shorter.
 const GRACE_MS: u64 = 6 * 3_600_000;
 
-/// Whoever protects such a VM, or removes its label, keeps it as an ordinary one.
+/// Enabling deletion protection on a temporary VM, or removing its label, makes it an ordinary VM.
 fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
     let spec = record.spec();
     record.was_made_temporary() && !spec.deletion_protection && spec.labels.keys().any(|key| key.as_str() == label)
 }
 
-/// Whether a VM only shows what is in a backup.
+/// Whether a VM exists only to test or open a backup.
 pub fn is_temporary(record: &VmRecord) -> bool {
     has_temporary_label(record, TEST_LABEL) || has_temporary_label(record, OPEN_LABEL)
 }
@@ -66,7 +66,7 @@ fn is_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
         && (has_ended && has_temporary_label(record, TEST_LABEL) || is_old && has_temporary_label(record, OPEN_LABEL))
 }
 
-/// What should have been deleted a while ago, whatever the cause.
+/// Reports expired temporary VMs and replaced disks that were not deleted, whatever the cause.
 fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let earlier_ms = now_ms.saturating_sub(LONG_DELAY_MS);
     let leftover = |record: &VmRecord| {
@@ -77,10 +77,7 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             .filter(|_| !record.is_deleted());
         let text =
             if is_expired(view, record, earlier_ms) && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms) {
-                format!(
-                    "temporary VM {name} has expired, and its host has not deleted it: \
-                     force-delete the VM"
-                )
+                format!("temporary VM {name} has expired, and its host has not deleted it: force-delete the VM")
             } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
                 format!(
                     "the replaced disks of VM {name} have expired, and its host has not deleted \
@@ -123,7 +120,7 @@ pub fn named_vms(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
     plan.vms.iter().flat_map(current).collect()
 }
 
-/// Keeps a VM that gets another name in the plans that know it only by its current one.
+/// Keeps a renamed VM in the plans that refer to it only by its current name.
 pub fn follow_rename(view: &ClusterView, record: &VmRecord, new_name: &VmName, mut write: Transaction) -> Transaction {
     let (vm, name) = (record.id(), &record.spec().name);
     for (plan_name, stored) in view.backup_plans.iter().filter(|_| name != new_name) {
@@ -184,7 +181,7 @@ fn is_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
     }
 }
 
-/// The next job that plans want from this host: the backup that is oldest, and tests only when no backup is due.
+/// The next scheduled job for this host: the VM with the oldest backup first, and tests only when no backup is due.
 /// `utc_offset_s` gives the current offset of a time zone.
 pub fn next_due_task(
     view: &ClusterView,
@@ -245,7 +242,7 @@ pub fn next_due_task(
         .or_else(|| due_maintenance(view, host, now_ms))
 }
 
-/// The first host that is in contact frees the space of deleted backups once a day, and checks each target once a week.
+/// The first online host prunes each target once a day, and checks it once a week.
 fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
     let targets = view
         .backup_targets
@@ -278,8 +275,8 @@ fn unfinished_tasks(view: &ClusterView) -> impl Iterator<Item = &Task> {
     open.map(|job| &job.task)
 }
 
-/// A backup waits for this, and pruning gives way to [`is_backup_running`]. Each asks after its own job is stored, so at least
-/// one of them sees the other.
+/// A backup waits while this is true, and pruning yields if [`is_backup_running`] is. Each checks after its own job is
+/// stored, so at least one of them sees the other.
 pub fn is_prune_running(view: &ClusterView, name: &ShortName) -> bool {
     unfinished_tasks(view)
         .any(|task| matches!(task, Task::Repository { target, work: RepositoryTask::Prune } if target == name))
@@ -299,7 +296,7 @@ pub fn is_in_use(view: &ClusterView, name: &ShortName) -> bool {
     })
 }
 
-/// What people have to know, by subject.
+/// The backup problems to report, by subject.
 pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let mut found = cleanup_problems(view, now_ms);
     let mut add =
@@ -329,7 +326,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     for record in view.vm_records() {
         let (vm, name) = (record.id(), &record.spec().name);
         let mut plans = plans_of(view, record);
-        // Of the plans for one target, the one with the shortest interval has the last word.
+        // Among the plans for one target, the one with the shortest interval takes precedence.
         plans.sort_by_key(|(_, plan)| Reverse(plan.every_s));
         for (plan_name, plan) in plans {
             let target = &plan.target;
@@ -369,7 +366,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     found
 }
 
-/// Why a plan does not save what it was set for.
+/// Why a plan does not match the VMs that it was meant for.
 fn selector_problem(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
     if let Some(missing) = named_vms(view, plan)
         .iter()
@@ -382,7 +379,7 @@ fn selector_problem(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
     (selects && !view.vm_records().any(is_covered)).then(|| "matches no VM with a disk".to_owned())
 }
 
-/// Goes by the age of the last backup alone, so it also notices causes that nobody has thought of.
+/// Uses only the age of the last backup, so it also catches unforeseen causes.
 fn overdue_message(
     view: &ClusterView,
     record: &VmRecord,
@@ -423,7 +420,7 @@ fn overdue_message(
     (has_data && !is_queued && is_late(since_ms)).then(|| format!("Plan {name} has not created a backup yet"))
 }
 
-/// What is known to keep a VM from being backed up.
+/// The known reason why a VM cannot be backed up, if any.
 fn blocking_reason(view: &ClusterView, vm: VmId, target: &ShortName, state: &BackupState) -> Option<String> {
     let work = DiskTask::Backup {
         target: target.clone(),
@@ -437,8 +434,8 @@ fn blocking_reason(view: &ClusterView, vm: VmId, target: &ShortName, state: &Bac
     lasting.map(|refused| refused.message).or(failure)
 }
 
-/// The job from whose seal on the changes of a disk are enough for its next backup. `saved_bytes` is the size of the disk
-/// in the last one, if the repository still has that.
+/// Returns the previous backup's job if an incremental backup is possible. `saved_bytes` is the disk's size in that
+/// backup, if the repository still has it.
 pub fn incremental_base(
     last: &LastBackup,
     disk: &Disk,
@@ -449,8 +446,8 @@ pub fn incremental_base(
     is_same.then_some(last.job)
 }
 
-/// How long a backup takes at least for a block that it has `read` in this time, while guests use their disks. Slow
-/// storage so gets longer pauses, and a slow target causes none.
+/// The minimum time to spend on a block that took `read` to read, while guests use their disks. So slow storage gets
+/// longer pauses, and a slow target gets none.
 pub fn min_block_time(read: Duration, percent: Option<NonZeroU32>) -> Duration {
     (read * 100 / percent.map_or(DEFAULT_READ_PERCENT, NonZeroU32::get)).min(MAX_BLOCK_TIME)
 }
@@ -528,7 +525,7 @@ fn record_target_failure(target: &mut BackupTarget, work: RepositoryTask, is_dam
     };
 }
 
-/// Adds what has to be remembered when a job has failed.
+/// Returns the transaction that records a job's failure.
 pub fn record_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool, now_ms: u64) -> Transaction {
     let failure = Some(BackupFailure {
         at_ms: now_ms,

@@ -28,7 +28,7 @@ const FIRST_NUMBER: u32 = 100;
 /// Bounds the size of the record of a VM that is restored again and again.
 const MAX_FORMER_IDS: usize = 32;
 
-/// What becomes of a VM in a backup.
+/// What kind of VM a restore creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestoreMode {
     /// The VM itself, which the cluster no longer has.
@@ -129,7 +129,7 @@ fn adapt_disks(
 }
 
 fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
-    // The id is random. The addresses follow from it, so that every look at the same restore gives the same.
+    // The MAC addresses are derived from the random VM id, so they are the same each time this restore is evaluated.
     let [.., a, b, c] = *vm.as_uuid().as_bytes();
     for (number, nic) in (0..).zip(&mut fields.nics) {
         nic.mac = MacAddress::in_qemu_range([a, b, c.wrapping_add(number)]);
@@ -190,8 +190,7 @@ pub fn check_no_conflicts(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result
         )
     } else if let Some(port) = ports.find(|port| view.exposed_ports.contains_key(port)) {
         format!(
-            "forwarded port {port} of VM {name} is already used by another VM: free the port, or \
-             choose another name"
+            "forwarded port {port} of VM {name} is already used by another VM: free the port, or choose another name"
         )
     } else if let Some(NicNetwork::Named(network)) = spec.nics.iter().find(is_missing).map(|nic| &nic.network) {
         format!("VM {name} needs network {network}: create that network first")
@@ -235,7 +234,7 @@ pub fn choose_number(view: &ClusterView, preferred: Option<VmNumber>) -> Option<
         .find(|number| !view.numbers.contains_key(number))
 }
 
-/// The id by which the VM of a backup goes now.
+/// The current id of a backed-up VM, which a restore may have changed.
 pub fn current_id(view: &ClusterView, saved: VmId) -> VmId {
     let has_succeeded = |vm: &VmView| {
         vm.restore_points

@@ -1,5 +1,5 @@
-//! What applying an environment has to do: in which order its VMs are created, what it gives up, which scripts are due,
-//! and which VMs have to be started again.
+//! Decisions for applying an environment: the order of VM creation, what is no longer declared, which scripts must run,
+//! and which VMs must be started again.
 
 pub mod plan;
 
@@ -12,8 +12,8 @@ use plasmavmc_types::{
 
 use crate::view::ClusterView;
 
-/// Sorts VMs so that each comes after those that it needs. `needs` has the positions of these. If they need each other,
-/// the error has a circle of them, which begins and ends with the same one.
+/// Sorts VMs so that each comes after its dependencies, whose indexes are in `needs`. The error is a dependency cycle,
+/// which begins and ends with the same VM.
 pub fn topological_order(needs: &[BTreeSet<usize>]) -> Result<Vec<usize>, Vec<usize>> {
     let mut order = Vec::with_capacity(needs.len());
     let mut is_done = vec![false; needs.len()];
@@ -29,7 +29,7 @@ pub fn topological_order(needs: &[BTreeSet<usize>]) -> Result<Vec<usize>, Vec<us
     Ok(order)
 }
 
-/// Each VM that is left needs another one that is left, so this comes back to where it was.
+/// Every remaining VM depends on another remaining one, so the walk must find a cycle.
 fn find_cycle(needs: &[BTreeSet<usize>], is_done: &[bool]) -> Vec<usize> {
     let mut path: Vec<usize> = Vec::new();
     let mut next = is_done.iter().position(|is_done| !is_done);
@@ -75,7 +75,7 @@ pub fn script_run_reason(
     }
 }
 
-/// Why the last start of a VM has failed, if the VM is wanted on and does not run.
+/// Why the last start of a VM failed, if the VM should be running and is not.
 pub fn start_failure(view: &ClusterView, id: VmId) -> Option<String> {
     let vm = view.vms.get(&id)?;
     let record = &vm.record.as_ref()?.value;

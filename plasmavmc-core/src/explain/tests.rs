@@ -16,16 +16,14 @@ fn one_sentence_says_what_is_wanted_what_is_and_why() {
     check(&running, "VM vm1 (desired state: running) is running on h1.");
     check(
         &running.clone().silent(1, 12_000),
-        "VM vm1 (desired state: running) is unknown on h1: host h1 last seen 12 s ago; last known \
-         state: running.",
+        "VM vm1 (desired state: running) is unknown on h1: host h1 last seen 12 s ago; last known state: running.",
     );
     let stopping = running.with_operation_of(1, 1, OperationKind::Stop { force: false }, |operation| {
         operation.step = "contacting the guest agent".to_owned();
     });
     check(
         &stopping,
-        "VM vm1 (desired state: running) is running on h1. Operation in progress (stop): \
-         contacting the guest agent.",
+        "VM vm1 (desired state: running) is running on h1. Operation in progress (stop): contacting the guest agent.",
     );
     check(&Cluster::of_hosts(1), &format!("VM {} not found", vm_id(1)));
 }
@@ -42,7 +40,6 @@ fn what_it_waits_for_is_said_once() {
         .says(1, ObservedState::Stopped);
     check(
         &cluster,
-        "VM vm1 (desired state: running) is stopped on h1. It is waiting for VM vm2, which is not \
-         placed.",
+        "VM vm1 (desired state: running) is stopped on h1. It is waiting for VM vm2, which is not placed.",
     );
 }

@@ -79,9 +79,7 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
     }
     if eligible_hosts(view, spec).count() < 2 {
         return Some(
-            "the VM is pinned to one host, or the cluster has only one: add another host, or set \
-             ha to auto"
-                .into(),
+            "the VM is pinned to one host, or the cluster has only one: add another host, or set ha to auto".into(),
         );
     }
     let on_two = |nic: &&Nic| {
@@ -91,8 +89,7 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
     if let Some(nic) = spec.nics.iter().find(|nic| !on_two(nic)) {
         let network = &nic.network;
         return Some(format!(
-            "fewer than two eligible hosts have {network}: add it to another host, or set ha to \
-             auto"
+            "fewer than two eligible hosts have {network}: add it to another host, or set ha to auto"
         ));
     }
     let can_open = |opened: &RequiredFile<'_>| {
@@ -106,13 +103,13 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
     let blocker =
         unreplicated_files(spec, spec.is_replicated()).find(|opened| !opened.is_probed() && !can_open(opened))?;
     Some(format!(
-        "{blocker} is accessible from only one host: replicate the VM's disks, use a shared pool, \
-         or set ha to auto"
+        "{blocker} is accessible from only one host: replicate the VM's disks, use a shared pool, or set ha to auto"
     ))
 }
 
-/// The specification of a new VM with two copies, if that lets it survive its host and two hosts have the room. `None`:
-/// it keeps one. A guest with UEFI does, because it may not boot on a host that lacks its variables.
+/// Returns the spec of a new VM with two replicas, if that lets it survive a host failure and two hosts have the space.
+/// `None`: it stays unreplicated. UEFI guests always do, because they may not boot on a host that lacks their
+/// variables.
 pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
     if spec.ha == HaPolicy::Off || spec.firmware != Firmware::Bios {
         return None;
@@ -135,12 +132,8 @@ pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<
 }
 
 fn check_voters(voters: usize) -> Option<String> {
-    (voters < MIN_VOTERS).then(|| {
-        format!(
-            "HA requires {MIN_VOTERS} voters, but the cluster has {voters}: add hosts or a \
-             witness"
-        )
-    })
+    (voters < MIN_VOTERS)
+        .then(|| format!("HA requires {MIN_VOTERS} voters, but the cluster has {voters}: add hosts or a witness"))
 }
 
 fn check_other_hosts(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {

@@ -1,5 +1,4 @@
-//! Predicts the effects of a host failure: which VMs are leased and which are not, and which VMs would find no room
-//! after the loss of a host.
+//! Predicts the effects of a host failure: which VMs are leased, and which would fit on no other host.
 //!
 //! Must never: report a VM as protected that would wait for its host.
 
@@ -28,7 +27,7 @@ pub struct UnprotectedVm {
     pub reason: String,
 }
 
-/// The VMs that would find no room if this host were lost.
+/// The VMs that would fit on no other host if this one failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapacityShortfall {
     pub host: HostId,
@@ -123,7 +122,7 @@ pub enum FailoverOutcome {
     StartsOn(HostId),
     /// It waits for its host, and why.
     Waits(String),
-    /// It runs on, with no replica of its disks.
+    /// It keeps running, without a replica of its disks.
     LosesReplica,
 }
 
@@ -202,7 +201,7 @@ pub enum FaultTolerance {
     NoCapacity(CapacityShortfall),
 }
 
-/// `unprotected` and `losses` are the results of the functions of these names, for the VMs that the caller sees.
+/// The unprotected VMs and capacity shortfalls passed in cover only the VMs that the caller sees.
 pub fn tolerance(voters: &[Voter], unprotected: &[UnprotectedVm], losses: &[CapacityShortfall]) -> FaultTolerance {
     let offline: Vec<String> = voters
         .iter()

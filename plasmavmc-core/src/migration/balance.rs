@@ -1,7 +1,7 @@
-//! Which migrations even out the hosts, and take VMs to where they prefer to be.
+//! Chooses migrations that balance the hosts or satisfy affinity preferences.
 //!
-//! A host's share is the part of its memory that is promised to VMs. It is not measured, so it changes only when VMs start,
-//! stop or move, and nothing moves because of a short peak.
+//! A host's share is the fraction of its memory that is allocated to VMs. It is not measured, so it changes only when
+//! VMs start, stop or move, and a short peak causes no migration.
 //!
 //! Must never: propose a move that a later one would take back although nothing has changed.
 
@@ -28,11 +28,11 @@ pub struct BalanceProposal {
     pub from: HostId,
     pub to: HostId,
     pub sends_disks: bool,
-    /// What it is good for, for people.
+    /// The benefit, for display.
     pub reason: String,
 }
 
-/// A move that would be good for something. The greater one is the better one.
+/// A beneficial move. Greater is better.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct MoveCandidate {
     /// How many more preferences are met.
@@ -66,14 +66,14 @@ pub fn propose(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<Balanc
     moves
 }
 
-/// The VMs that the controller leaves alone, because their migration has failed a short while ago.
+/// The VMs that the controller skips because their migration failed recently.
 pub(crate) fn vms_in_backoff(view: &ClusterView, now_ms: u64) -> BTreeSet<VmId> {
     let recent = aborted_migrations(view).filter(|it| now_ms.abs_diff(it.value.updated_at_ms) < 24 * HOUR_MS);
     recent.filter_map(|it| it.value.vm()).collect()
 }
 
 impl<'a> MigrationPlanner<'a> {
-    /// The best move of any other VM than these, and what it is good for.
+    /// Returns the migration that improves the placement most, and its reason. Skips `except`.
     pub fn balance(&self, except: &BTreeSet<VmId>) -> Option<(PlannedMigration<'a>, String)> {
         let hosts = self.view.hosts.keys();
         let shares: BTreeMap<HostId, u64> = hosts
@@ -102,7 +102,7 @@ impl<'a> MigrationPlanner<'a> {
         })
     }
 
-    /// The share of a host, if so much memory came to it and left it.
+    /// A host's memory share after adding the incoming and removing the outgoing memory.
     fn memory_share(&self, host: HostId, incoming_mb: u64, outgoing_mb: u64) -> Option<u64> {
         let capacity = self.view.hosts.get(&host)?.heartbeat.as_ref()?.value.capacity;
         let allocated_mb = (self.loads.host_load(host).memory_mb + incoming_mb).saturating_sub(outgoing_mb);
@@ -146,8 +146,8 @@ impl<'a> MigrationPlanner<'a> {
         candidates.collect()
     }
 
-    /// How many preferences of other VMs are not met if this one is on this host. Without them, a VM could run away from
-    /// one that follows it.
+    /// How many preferences of other VMs are unmet if this VM is on this host. Ignoring them could make two VMs chase
+    /// each other across hosts.
     fn unmet_peer_preferences(&self, affinity_rules: &[(&Affinity, HostId)], vm: VmId, host: HostId) -> usize {
         let is_unmet = |(other, other_host): &&(&Affinity, HostId)| match *other_host == host {
             true => other.prefer_apart_from.contains(&vm),

@@ -1,4 +1,5 @@
-//! Which processor a guest sees if its VM names no model, so that it can migrate to every host of its kind.
+//! Chooses the CPU model of a VM that specifies none, so that it can migrate to every host with the same accelerator
+//! and vendor.
 
 use plasmavmc_types::{CpuModel, HostId, Processor};
 

@@ -15,7 +15,7 @@ use crate::view::{ClusterView, HeartbeatAges, HostView};
 /// How many VMs leave a host at a time, unless the operator says otherwise.
 pub const DEFAULT_PARALLELISM: u8 = 2;
 
-/// What becomes of a VM that runs on the host.
+/// The state of one VM during the drain of its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DrainState {
     /// With the step of its operation.
@@ -34,7 +34,7 @@ pub(crate) struct DrainPlan<'a> {
     blocked: Vec<(VmId, String)>,
 }
 
-/// How many VMs leave this host at a time now.
+/// The current limit of concurrent migrations from this host.
 pub(crate) fn parallelism(host: &HostView, now_ms: u64) -> u8 {
     match (host.departure(), &host.record) {
         (Some(departure), _) if now_ms < departure.migrate_until_ms => DEFAULT_PARALLELISM,
@@ -94,10 +94,7 @@ impl<'a> MigrationPlanner<'a> {
                 (None, Some(_)) => format!("the migration of VM {name} was cancelled"),
                 (None, None) => match self.plan(vm, record, None) {
                     Ok(planned) if departs && planned.sends_disks(view) => {
-                        format!(
-                            "VM {name} is not migrated: a host shutdown does not wait for disks \
-                             to be copied"
-                        )
+                        format!("VM {name} is not migrated: a host shutdown does not wait for disks to be copied")
                     }
                     Ok(planned) => {
                         drain.queued.push(planned);

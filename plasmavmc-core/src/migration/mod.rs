@@ -9,7 +9,7 @@
 //! the destination has all memory: it deletes the record, and writes the next placement and its status. What the two
 //! hosts do is in [`crate::reconcile`]. A client begins a migration, or the controller: for a [`drain`], or to [`balance`].
 //!
-//! Must never: end a migration without comparing its record, because the commit may be on its way.
+//! Must never: end a migration without comparing its record, because the commit may be in flight.
 
 pub mod balance;
 pub mod cpu;
@@ -66,7 +66,7 @@ pub(crate) struct MigrationPlanner<'a> {
     loads: &'a ClusterLoad,
 }
 
-/// A migration that nobody has asked for, and that may begin.
+/// A migration initiated by the controller that has passed admission.
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedMigration<'a> {
     pub record: &'a VmRecord,
@@ -224,10 +224,7 @@ pub(crate) fn destination(
 fn remedy(spec: &VmSpec, copies_disks: bool) -> &'static str {
     match copies_disks || spec.writable_disks().next().is_none() {
         true => "",
-        false => {
-            ". To migrate, its disks must all be in shared pools, or all be virtio_blk volumes in \
-             local pools"
-        }
+        false => ". To migrate, its disks must all be in shared pools, or all be virtio_blk volumes in local pools",
     }
 }
 
@@ -255,7 +252,7 @@ pub fn begin(write: Transaction, vm: VmId, migration: Migration) -> Transaction 
     expect_sessions(write, &migration).create(Entry::Migration(vm, migration))
 }
 
-/// The first step of its operation, for people.
+/// The first step of its operation, for display.
 pub fn first_step(view: &ClusterView, vm: VmId, migration: &Migration) -> String {
     let to = migration.to.placement.host;
     match !sends_disks(view, vm, migration) {
@@ -271,7 +268,7 @@ pub(crate) fn expect_sessions(write: Transaction, migration: &Migration) -> Tran
     })
 }
 
-/// Ends a migration before its commit, with its operation unless that has ended.
+/// Aborts a migration before its commit, and fails its operation unless that has finished.
 pub fn abort(
     vm: VmId,
     migration: &Stored<Migration>,

@@ -38,7 +38,7 @@ pub fn with_addresses(
         let NicNetwork::Named(network) = &nic.network else {
             continue;
         };
-        // That a network does not exist is told by its own name.
+        // An unknown network is reported by the check of the network field.
         let Some(stored) = view.networks.get(network) else {
             continue;
         };
@@ -100,7 +100,7 @@ pub fn vms_with_mac(view: &ClusterView, mac: MacAddress) -> impl Iterator<Item =
     view.vm_records().filter(has_it).map(VmRecord::id)
 }
 
-/// A second card with the address of another VM would get its packets. A VM keeps what it has.
+/// A NIC with another VM's MAC address would receive its packets. A VM may keep the addresses that it already has.
 fn check_unique_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks: &mut Validator) {
     for (index, nic) in spec.nics.iter().enumerate() {
         let holders: Vec<VmId> = vms_with_mac(view, nic.mac).collect();
@@ -115,7 +115,7 @@ fn check_unique_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks
     }
 }
 
-/// The cards that stay and would lose the address that is reserved for them, with this address.
+/// The NICs that remain in the spec but would lose their reserved address, with that address.
 pub fn readdressed_nics<'a>(
     spec: &'a VmSpec,
     requested: &'a VmSpec,

@@ -1,4 +1,4 @@
-//! Exposed ports: which port of the hosts leads to which VM.
+//! Port forwarding: maps ports of the hosts to VMs.
 //!
 //! Every host listens on all of them. A port is reserved under a key of its own, so it leads to one VM.
 

@@ -1,7 +1,7 @@
 //! Cancellation. A lifecycle operation can be cancelled until it has begun, a migration until its commit, and any other
 //! operation at any time.
 //!
-//! Must never: leave a VM wanted on after its start was cancelled, so that it starts later without the user's
+//! Must never: leave a VM's desired power on after its start was cancelled, so that it starts later without the user's
 //! knowledge.
 
 use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, OperationState, Task, VmRecord};
@@ -13,8 +13,8 @@ use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 
-/// Requests the cancellation of an operation; the controller then records that it was cancelled. A VM that was to start
-/// is wanted off from then on.
+/// Requests the cancellation of an operation; the controller then marks it cancelled. Cancelling a start sets the VM's
+/// desired power to off.
 pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -> Result<Transaction, Rejection> {
     let id = &operation.value.id;
     let next = Operation {
@@ -68,7 +68,7 @@ fn has_started(vm: &VmView) -> bool {
         .is_some_and(|status| !matches!(status.value.state, Starting | Stopped | Failed { .. }))
 }
 
-/// The final step of an operation that was cancelled, for people.
+/// The final step of a cancelled operation, for display.
 pub(crate) fn cancelled_step(kind: OperationKind, record: &VmRecord) -> String {
     let name = &record.spec().name;
     match kind.starts_vm() && record.power() == DesiredPower::Off {

@@ -1,4 +1,4 @@
-//! Long work: which host runs an operation, what happens to it after a crash, and how it ends.
+//! Long-running operations: which host runs one, what happens to it after a crash, and how it ends.
 //!
 //! ```text
 //!   admit --> pending --claim--> running --finish--> done, failed, cancelled
@@ -33,7 +33,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// How long after the deadline the controller leaves it to the host to end an operation.
 const GRACE_MS: u64 = 600_000;
 
-/// How work has ended: what it has achieved, for people, or why it has not.
+/// A human-readable summary of the result, or the error.
 pub type OperationResult = Result<String, OperationError>;
 
 pub fn cancelled() -> OperationError {
@@ -93,14 +93,14 @@ pub fn admit(
         Task::Disks { vm, work, .. } => {
             let disks = VmDisks::resolve(view, *vm)?;
             disks.admit(work)?;
-            // It changes nothing, but of two operations that begin at the same time only one is admitted.
+            // A no-op write, so that only one of two concurrent operations is admitted.
             (disks.edit(|_| ()), disks.host)
         }
         Task::Workflow(new) => (workflow::conflict_guard(view, new), host),
         _ => (Transaction::new(), host),
     };
     let runner = view.open_epoch(host).map(|epoch| (host, epoch));
-    // Any host takes over a workflow that has none.
+    // Any host can take over a workflow without a runner.
     if runner.is_none() && !matches!(task, Task::Workflow(_)) {
         let message = format!(
             "this operation requires host {}, which is unreachable",
@@ -115,7 +115,7 @@ pub fn admit(
     }))
 }
 
-/// The host that runs an operation, as long as the session lasts in which it got it.
+/// The host that runs an operation, while the session in which it claimed the operation is open.
 fn owner(view: &ClusterView, operation: &Operation) -> Option<HostId> {
     let (host, epoch) = operation.runner?;
     (view.open_epoch(host) == Some(epoch)).then_some(host)

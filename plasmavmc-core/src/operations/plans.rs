@@ -15,11 +15,11 @@ use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::lifecycle::Rejection;
 use crate::vms::visible;
 
-/// A host takes eight imports into a pool at once, including those of others.
+/// A host allows eight concurrent imports into a pool, shared by all callers.
 const PARALLEL_COPIES: usize = 4;
 const PARALLEL_DRY_RUNS: usize = 4;
 
-/// A VM, after the length of the longest chain of dependencies below it.
+/// The length of a VM's longest dependency chain, and the VM.
 pub type RankedVm<'a> = (usize, &'a VmRecord);
 
 /// Sorts VMs by their dependencies, also those through VMs that are not selected, and then by priority and name.

@@ -40,8 +40,8 @@ pub fn missing_replica(view: &ClusterView, vms: impl IntoIterator<Item = VmId>) 
     Some(format!("the replica of VM {} is not in sync", record.spec().name))
 }
 
-/// The harm if a host did not come back. `others` of the `voters` are online without it. Two hosts without a witness
-/// can never afford to lose one, so their quorum does not count.
+/// What would break if the host did not come back. `others` of the `voters` are online without it. Two hosts without a
+/// witness can never tolerate a failure, so their quorum is ignored.
 pub fn risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> {
     if others * 2 <= voters && voters > 2 {
         return Some("the cluster would have no quorum without this host".to_owned());
@@ -55,7 +55,7 @@ pub fn risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> 
     )
 }
 
-/// Names a guest that has not run on through the installation.
+/// Describes a guest that did not keep running during the installation.
 pub fn disrupted_guest(view: &ClusterView, heartbeat_ages: &HeartbeatAges, upgrade: &HostUpgrade) -> Option<String> {
     upgrade.progress.guests.iter().find_map(|(vm, attempt)| {
         let name = &record_if_desired_on(view, *vm)?.spec().name;

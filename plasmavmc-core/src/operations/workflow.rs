@@ -20,7 +20,7 @@ use crate::vms::lifecycle::{Rejection, rejection};
 
 const MAX_OPEN_PER_REQUESTER: usize = 64;
 const MAX_RESULT_BYTES: usize = 256;
-/// The store takes 512 KiB. The rest is for errors and for the progress of the items that run.
+/// The store's limit is 512 KiB. The remainder is reserved for errors and for the progress of running items.
 const MAX_RECORD_BYTES: usize = 384 << 10;
 
 /// Collects the items of a new workflow.

@@ -17,7 +17,7 @@ use crate::vms::files::{RequiredFile, unreplicated_files};
 use crate::vms::visible::{HostState, host, is_host_removed};
 use crate::vms::volumes::kept_volume_host;
 
-/// A copy on a host that has been away for so long is replaced, if another host can take it. A reboot takes less.
+/// A replica on a host that has been offline this long is replaced, if another host can take it. A reboot takes less.
 const REPLACE_REPLICA_AFTER_MS: u64 = 600_000;
 
 /// A host, with all data that does not depend on the VM.
@@ -27,7 +27,7 @@ pub(super) struct HostCandidate<'a> {
     pub host: HostId,
     record: Option<&'a HostRecord>,
     pub heartbeat: Option<&'a Heartbeat>,
-    /// Reasons against every VM.
+    /// Why the host accepts no VM at all.
     unschedulable_reasons: Vec<String>,
     pub is_suspect: bool,
     silent_ms: u64,
@@ -142,7 +142,7 @@ struct DataLocality {
     owner: HostId,
     /// The pools that this host shares with others. `None`: it is permanently gone and cannot be asked.
     shared: Option<Vec<PoolName>>,
-    /// The other hosts whose copies of the disks the VM may start with. `None`: the disks are not replicated.
+    /// The other hosts whose replicas the VM may start from. `None`: the disks are not replicated.
     replica_hosts: Option<Vec<HostId>>,
 }
 
@@ -181,7 +181,7 @@ impl<'a> VmConstraints<'a> {
         }
     }
 
-    /// Assumes that these hosts have all data of the VM's disks.
+    /// Assumes that these hosts have in-sync replicas of the VM's disks.
     pub fn assume_replicas_on(&mut self, hosts: Vec<HostId>) {
         if let Some(data) = &mut self.locality {
             data.replica_hosts = Some(hosts);
@@ -205,7 +205,7 @@ impl<'a> VmConstraints<'a> {
             + self.prefer_together.iter().filter(away).count()
     }
 
-    /// Whether a host has room for this VM and its whole group, and each VM of the group fits on it.
+    /// Whether a host has capacity for this VM and its whole affinity group, and each VM of the group fits on it.
     pub fn fits_with(&self, group: &[VmConstraints<'_>], candidate: &HostCandidate<'_>) -> bool {
         let Some(heartbeat) = candidate.heartbeat else {
             return false;
@@ -219,7 +219,7 @@ impl<'a> VmConstraints<'a> {
             && group.iter().all(|constraints| constraints.fits(candidate))
     }
 
-    /// Whether a host may have a copy of the VM's disks: it could run the VM, if not now.
+    /// Whether a host may hold a replica of the VM's disks: it could run the VM, though perhaps not right now.
     pub fn can_host_replica(&self, candidate: &HostCandidate<'_>) -> bool {
         let Some(heartbeat) = candidate.heartbeat else {
             return false;
@@ -242,7 +242,7 @@ impl<'a> VmConstraints<'a> {
         may
     }
 
-    /// Passes every reason against this host to `report`.
+    /// Calls the callback with every reason why the VM does not fit on this host.
     pub fn check_host(&self, candidate: &HostCandidate<'_>, report: &mut impl FnMut(UnfitReason<'_>)) {
         for why in &candidate.unschedulable_reasons {
             report(UnfitReason::Unschedulable(why));
@@ -334,7 +334,7 @@ impl<'a> VmConstraints<'a> {
         }
     }
 
-    /// Passes the pools and networks of the VM that this host does not have.
+    /// Reports the VM's pools and networks that this host lacks.
     pub fn check_pools_and_networks(
         &self,
         host: &HostName,

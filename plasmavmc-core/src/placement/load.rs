@@ -51,7 +51,7 @@ pub struct ClusterLoad {
     destinations: BTreeMap<VmId, HostId>,
     /// Which VMs must not be on the same host, as required by either of them.
     apart: BTreeMap<VmId, BTreeSet<VmId>>,
-    /// Which VMs must be on the same host, as required by either of them. Only VMs that are wanted on.
+    /// Which VMs must be on the same host, as required by either of them. Only VMs that should run.
     together: BTreeMap<VmId, BTreeSet<VmId>>,
 }
 
@@ -59,7 +59,7 @@ pub struct ClusterLoad {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct VmAllocation {
     host: HostId,
-    /// The resources that it uses there, if it is wanted on or may run.
+    /// The resources that it uses there, if it should run or may be running.
     size: Option<VmSize>,
     /// Its host is not known to be lost.
     is_host_alive: bool,
@@ -145,7 +145,7 @@ impl ClusterLoad {
         LoadExcludingVm { loads: self, excluded }
     }
 
-    /// Where a VM is, for the affinity rules of other VMs. It counts only if it is wanted on or may run, and if its
+    /// A VM's host, for the affinity rules of other VMs. `None` unless the VM should run or may be running, and its
     /// host is not lost.
     pub fn active_host(&self, vm: VmId) -> Option<HostId> {
         let placement = self.placements.get(&vm)?;
@@ -162,8 +162,8 @@ impl ClusterLoad {
         placement.size.is_none().then_some(placement.host)
     }
 
-    /// The VMs that must be with this one, are wanted on, and have no place yet that restricts it. They follow it to
-    /// its host.
+    /// The VMs that must share a host with this one, should run, and have no placement that constrains it yet. They
+    /// follow it to its host.
     pub fn affinity_group(&self, vm: VmId) -> BTreeSet<VmId> {
         let (mut group, mut seen) = (BTreeSet::new(), vec![vm]);
         while let Some(one) = seen.pop() {
@@ -206,7 +206,7 @@ fn should_run(vm: &VmView) -> bool {
         .is_some_and(|record| record.value.power() == DesiredPower::On)
 }
 
-/// Whether a VM uses resources where it is placed: it is wanted on, or may still run.
+/// Whether a VM uses resources on its host: it should run, or may still be running.
 fn uses_resources(vm: &VmView, record: &VmRecord) -> bool {
     let may_run = vm.current_status().is_some() && !is_confirmed_stopped(vm);
     record.power() == DesiredPower::On || may_run

@@ -1,9 +1,8 @@
 //! Decides which host a VM is placed on, and explains why it does not fit on the others.
 //!
-//! The first step finds the hosts that can take the VM at all. The second step sorts them by how many of the VM's
-//! preferences they meet, and then by how empty or how full they would be. The load of a host is the sum of the
-//! specifications of the VMs that are placed on it and wanted on. It is not measured, because a VM that is still
-//! starting uses nothing yet.
+//! First filters the hosts that can run the VM. Then ranks them by how many of the VM's preferences they meet, and then
+//! by how empty or full they would be. A host's load is the sum of the specs of the VMs that are placed on it and
+//! should run. It is not measured, because a starting VM uses nothing yet.
 //!
 //! Must never: choose a host that has any reason against it, or choose differently for the same view.
 
@@ -31,7 +30,7 @@ pub struct HostFit {
     pub host_name: String,
     /// Why the VM does not fit; empty: it fits.
     pub reasons: Vec<String>,
-    /// The host may be gone. It is chosen only if no other host fits.
+    /// The host may be down. It is chosen only if no other host fits.
     pub is_suspect: bool,
     /// How many of the VM's preferences the host does not meet. Hosts with the fewest are chosen first.
     pub unmet_preferences: usize,
@@ -164,8 +163,8 @@ impl<'p> PlacementQuery<'p> {
         })
     }
 
-    /// The hosts that may have a copy of the VM's disks, the emptiest first: it is the most likely to have room for the
-    /// VM after a failure.
+    /// The hosts that may hold a replica of the VM's disks, least loaded first: that one is the most likely to have
+    /// capacity for the VM after a failure.
     pub fn replica_candidates(&self) -> Vec<HostId> {
         let candidates = self.candidates.iter();
         let mut hosts: Vec<_> = candidates
@@ -241,7 +240,7 @@ impl<'p> PlacementQuery<'p> {
 pub struct ChosenHost<'p> {
     pub host: HostId,
     pub name: &'p str,
-    /// The host may be gone.
+    /// The host may be down.
     pub is_suspect: bool,
 }
 

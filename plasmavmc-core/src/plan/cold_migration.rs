@@ -1,4 +1,5 @@
-//! Gives a VM that is off to another host, because a client asks for it. This is the move of a drain, with its checks.
+//! Cold migration: moves a stopped VM to another host at a client's request. Uses the same relocation and checks as a
+//! drain.
 
 use plasmavmc_types::{OperationKind, OperationState};
 

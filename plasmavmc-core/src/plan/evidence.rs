@@ -22,8 +22,7 @@ impl ControlPlanner<'_> {
             };
             let (vcpus, memory_mb, generation) = (spec.vcpus, spec.memory_mb, record.value.generation());
             facts.push(format!(
-                "VM: {power}, generation {generation}, {vcpus} vCPUs, {memory_mb} MB (revision \
-                 {revision})"
+                "VM: {power}, generation {generation}, {vcpus} vCPUs, {memory_mb} MB (revision {revision})"
             ));
         }
         match &vm.placement {

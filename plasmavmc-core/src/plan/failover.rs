@@ -111,8 +111,8 @@ impl<'a> ControlPlanner<'a> {
         })
     }
 
-    /// A VM that is wanted off is not started anywhere, and must not be thawed either. A higher incarnation on the same
-    /// host is the proof on which that host kills it.
+    /// A VM whose desired power is off is not started anywhere, and must not be thawed either. A higher incarnation on
+    /// the same host proves to that host that it must kill the VM.
     fn revoke_claim(&mut self, id: VmId, vm: &'a VmView, record: &Stored<VmRecord>) {
         let Some(from) = &vm.placement else { return };
         let Some(placement) = from
@@ -123,8 +123,7 @@ impl<'a> ControlPlanner<'a> {
         };
         let name = self.view.host_name(from.value.host);
         let text = format!(
-            "host {name} was fenced and the desired state is stopped: the VM will be killed \
-             there, not resumed"
+            "host {name} was fenced and the desired state is stopped: the VM will be killed there, not resumed"
         );
         let mut change = Transaction::new()
             .expect(Key::VmRecord(id), record.revision)

@@ -40,10 +40,7 @@ impl ControlPlanner<'_> {
             text,
             evidence: vec![
                 self.host_evidence(host),
-                format!(
-                    "failover timeout: {failover_after} (from its last heartbeat and the cluster \
-                     timings)"
-                ),
+                format!("failover timeout: {failover_after} (from its last heartbeat and the cluster timings)"),
                 format!(
                     "a quorum confirmed this leader {} ago; commits uninterrupted for {}",
                     format_duration(contact.quorum_age_ms.unwrap_or_default()),

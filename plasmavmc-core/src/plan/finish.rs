@@ -131,8 +131,7 @@ impl<'a> ControlPlanner<'a> {
         let (reason, what_follows) = match operation.action() {
             Some(kind) if kind.starts_vm() && vm.placement.is_none() => (
                 "NO_HOST_FITS",
-                "the VM will still start as soon as a suitable host is available; stop or delete \
-                 it to prevent that",
+                "the VM will still start as soon as a suitable host is available; stop or delete it to prevent that",
             ),
             Some(kind) if kind.starts_vm() => (
                 "NOT_STARTED",

@@ -1,6 +1,5 @@
-//! Removes what was kept long enough: operations that have ended, and notes about dropped images and kept
-//! disks. Old requests and decisions are removed by the code that runs the plan, because a view does not show all of
-//! them.
+//! Garbage collection of finished operations, and of the records of dropped images and kept disks. Old requests and
+//! decisions are removed by the code that runs the plan, because a view does not contain all of them.
 
 use super::{ControlKind, ControlPlanner};
 use crate::operations::workflow;
@@ -11,8 +10,8 @@ const OPERATION_RETENTION_MS: u64 = 24 * 3600 * 1000;
 const MAX_OPERATIONS: usize = 1000;
 /// Workflows can be large, so the items of those that are kept have a limit of their own.
 const MAX_WORKFLOW_ITEMS: usize = 10_000;
-/// A VM may use a dropped image for years, and only then may hosts remove the file. Kept disks may stay in their pools
-/// as long. So notes about them are not removed by their age.
+/// A VM may use a dropped image for years before hosts may remove the file, and kept disks may stay as long. So their
+/// records are limited by count, not by age.
 const MAX_RECORDS: usize = 1000;
 /// How far the limit may be exceeded before anything is removed, so that not every new operation costs another
 /// transaction.
@@ -81,7 +80,7 @@ impl ControlPlanner<'_> {
     }
 }
 
-/// The oldest notes, if there are too many.
+/// The oldest records, if there are too many.
 fn surplus(records: impl Iterator<Item = GcCandidate>) -> Vec<GcCandidate> {
     let mut records: Vec<GcCandidate> = records.collect();
     records.sort_unstable();

@@ -9,10 +9,7 @@ use crate::view::VmView;
 /// Explains how to give the kept disks to another VM.
 pub(super) fn reattach_hint(kept: &KeptDisks) -> String {
     let options = &kept.options;
-    format!(
-        "its disks are kept and are not reused automatically; to attach them to a new VM: \
-         {options}"
-    )
+    format!("its disks are kept and are not reused automatically; to attach them to a new VM: {options}")
 }
 
 impl ControlPlanner<'_> {
@@ -64,7 +61,7 @@ fn disk_flag(id: VmId, record: &VmRecord, volume: &Volume) -> String {
     if disk.format == DiskFormat::Raw {
         flag.push_str(",format=raw");
     }
-    // A guest that was installed without other drivers finds its disk only there.
+    // A guest without drivers for other buses finds its disk only on the same bus.
     flag.push_str(match disk.bus {
         DiskBus::VirtioBlk => "",
         DiskBus::VirtioScsi => ",bus=virtio-scsi",

@@ -1,4 +1,5 @@
-//! Begins the live migrations that empty or balance hosts, and ends those whose hosts cannot, because one of them is gone.
+//! Starts the live migrations that drain or balance hosts, and aborts those that their hosts cannot end because one of
+//! them is gone.
 
 use plasmavmc_types::{
     Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, VmId,
@@ -15,7 +16,7 @@ use crate::view::{HostView, VmView};
 use crate::vms::visible::is_fenced;
 
 impl ControlPlanner<'_> {
-    /// Only one, so that the next plan knows where it goes.
+    /// Starts at most one, so that the next plan accounts for its destination.
     pub(super) fn begin_migration(&mut self) {
         let planner = MigrationPlanner::new(self.view, self.heartbeat_ages, &self.scheduler, &self.loads);
         let mut hosts = self.view.hosts.iter();
@@ -125,7 +126,7 @@ impl ControlPlanner<'_> {
         is_late.then(|| "timed out".to_owned())
     }
 
-    /// How the operation of a migration ends that was committed, if the destination cannot let the guest go on.
+    /// The outcome of a committed migration whose destination cannot resume the guest.
     pub(super) fn migration_outcome(&self, vm: &VmView) -> Option<(OperationState, String)> {
         let has_host = vm
             .placement

@@ -65,13 +65,14 @@ pub enum ControlKind {
     Place,
     /// Moves a VM to another host, because nothing of it runs on its current one.
     Relocate,
-    /// Moves a VM to another host, because its current one gave it up.
+    /// Moves a VM to another host, because it failed on its current one.
     Retry,
     /// Moves a VM to another host, because it was leased and its current host was fenced.
     Failover,
-    /// Adds or gives up a copy of a VM's disks.
+    /// Adds or removes a replica of a VM's disks.
     Replicas,
-    /// Begins the migration of a VM whose host is drained or shut down, or ends the time for that.
+    /// Starts migrating a VM off a host that is draining or shutting down, or closes the migration window of a
+    /// shutdown.
     Drain,
     Balance,
     Purge,
@@ -116,7 +117,7 @@ pub fn plan(view: &ClusterView, heartbeat_ages: &HeartbeatAges, now_ms: u64) -> 
     planner.actions
 }
 
-/// A plan in the making.
+/// The state of one planning pass.
 struct ControlPlanner<'a> {
     view: &'a ClusterView,
     heartbeat_ages: &'a HeartbeatAges,
@@ -190,7 +191,7 @@ impl<'a> ControlPlanner<'a> {
         .collect()
     }
 
-    /// Whether a host is carrying out an order for this VM.
+    /// Whether a host is executing a command for this VM.
     fn has_running_command(&self, vm: VmId) -> bool {
         let mut open = self.open_operations.get(&vm).into_iter().flatten();
         open.any(|operation| {

@@ -1,4 +1,4 @@
-//! Finds a host for VMs that are wanted on and not placed yet, in boot order: higher priority first, then older first.
+//! Finds a host for unplaced VMs that should run, in boot order: higher priority first, then older first.
 
 use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
 
@@ -73,7 +73,7 @@ impl<'a> ControlPlanner<'a> {
         }
     }
 
-    /// Searches for a host among those that pass.
+    /// Searches for a host among those that match the filter.
     pub(super) fn find_host(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> HostSearch {
         let Some(query) = self.scheduler.query(&self.loads, vm) else {
             return HostSearch::NotYet;
@@ -97,7 +97,7 @@ impl<'a> ControlPlanner<'a> {
         }
     }
 
-    /// The VMs that pass and are not deleted, in the order in which they start.
+    /// The undeleted VMs that match the filter, in boot order.
     pub(super) fn in_boot_order(
         &self,
         filter: impl Fn(&VmView, &VmRecord) -> bool,
@@ -113,7 +113,7 @@ impl<'a> ControlPlanner<'a> {
         vms
     }
 
-    /// Places a VM on the chosen host; `also` adds what else has to hold. Returns whether the VM was placed.
+    /// Places a VM on the chosen host; `also` adds further preconditions. Returns whether the VM was placed.
     pub(super) fn assign(
         &mut self,
         assignment: HostAssignment<'_>,

@@ -72,8 +72,8 @@ fn has_volumes(vm: &VmView) -> bool {
             .is_some_and(|status| !status.value.volumes.is_empty())
 }
 
-/// Whether a host that is in contact still has to remove its copy of the disks. The files of other hosts stay, and are
-/// listed as volumes without a VM.
+/// Whether an online host still has to remove its replica. The files on other hosts remain, and are listed as volumes
+/// without a VM.
 fn has_replicas(view: &ClusterView, vm: &VmView) -> bool {
     let hosts = vm.replicas.iter().flat_map(|copies| copies.value.replicas.keys());
     let mut sessions = hosts.filter_map(|host| view.hosts.get(host)?.session.as_ref());

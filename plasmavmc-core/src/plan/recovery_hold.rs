@@ -17,7 +17,7 @@ impl ControlPlanner<'_> {
         recovery_hold_reason(self.view, vm, record)
     }
 
-    /// Whether a VM is held back. If so, the reason is noted.
+    /// Whether a VM is on hold after a cluster recovery. If so, records the reason.
     pub(super) fn check_recovery_hold(&mut self, id: VmId, vm: &VmView, record: &VmRecord) -> bool {
         let Some(text) = self.recovery_hold_reason(vm, record) else {
             return false;

@@ -4,8 +4,8 @@
 //! yet: a claim and the move compare each other's keys, so that one of them fails. Or the operator removed the host as
 //! dead, which means that its record is gone.
 //!
-//! A VM that its host gave up is tried once on each of the other hosts, because the host may be the cause. So a VM that
-//! was moved because its host was silent, and that no other host can start, returns when that host is well again.
+//! A VM that failed on its host is tried once on each other host, because the host may be the cause. So a VM that was
+//! moved off a silent host, and that no other host can start, returns when that host recovers.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +86,7 @@ impl ControlPlanner<'_> {
         }
     }
 
-    /// Why a VM that its host gave up should be tried on another one.
+    /// Why a VM that failed on its host should be tried on another one.
     fn retry_reason(&self, id: VmId, vm: &VmView, record: &VmRecord) -> Option<String> {
         let spec = record.spec();
         if spec.ha == HaPolicy::Off || spec.restart == RestartPolicy::Never || !should_run(record) {
@@ -129,7 +129,7 @@ impl ControlPlanner<'_> {
         }
     }
 
-    /// The hosts that gave up the VM in its current generation: its current host, and its host before each retry.
+    /// The hosts on which the VM failed in its current generation: its current host, and its host before each retry.
     fn failed_hosts(&self, id: VmId, vm: &VmView, record: &Stored<VmRecord>) -> BTreeSet<HostId> {
         let mut hosts: BTreeSet<HostId> = vm.placement.iter().map(|placement| placement.value.host).collect();
         let mut was_on = None;
@@ -200,7 +200,7 @@ fn stopped_state(vm: &VmView) -> Option<&ObservedState> {
     is_confirmed_stopped(vm).then(|| vm.current_status().map(|status| &status.value.state))?
 }
 
-/// Whether the VM is placed and wanted on, and its host still has to start it. A VM that failed waits for a person.
+/// Whether the VM is placed and should run, and its host has yet to start it. A failed VM waits for an operator.
 fn waits_for_start(vm: &VmView, record: &VmRecord) -> bool {
     let Some(status) = vm.current_status() else {
         return should_run(record);

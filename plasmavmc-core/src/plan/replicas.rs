@@ -1,7 +1,7 @@
-//! Keeps the copies of replicated disks on the right hosts, and moves a VM whose host no longer has all of its data.
+//! Keeps replicas on the right hosts, and moves a VM whose host no longer has all of its data.
 //!
-//! The VMs of a fenced host are moved by `failover`, as all leased ones are. Placement lets them go only to a host that
-//! has everything.
+//! The VMs of a fenced host are moved by `failover`, like all leased VMs. Placement restricts them to hosts with an
+//! in-sync replica.
 //!
 //! Must never: move a VM that may execute.
 
@@ -58,7 +58,7 @@ impl ControlPlanner<'_> {
         }
     }
 
-    /// Why the host that has all data cannot run the VM.
+    /// Why the host with the in-sync replica cannot run the VM.
     fn failover_blocker(&self, replicas: &ReplicaSet<'_>) -> Option<String> {
         let query = self.scheduler.query(&self.loads, replicas.vm)?;
         let mut verdicts = query.evaluate_hosts();
@@ -90,7 +90,7 @@ impl ControlPlanner<'_> {
     }
 }
 
-/// The hosts that are to have a copy after this change.
+/// The hosts that should have a replica after this change.
 fn replica_hosts(change: &Transaction) -> impl Iterator<Item = HostId> {
     let records = change.puts.iter().filter_map(|entry| match entry {
         Entry::Replicas(_, record) => Some(&record.replicas),

@@ -1,7 +1,6 @@
 //! Records why a VM waits: in its open operations, and as a decision.
 //!
-//! The reasons contain numbers that change with everything that happens on the hosts. A note is therefore renewed only
-//! from time to time.
+//! The reasons contain numbers that change with every event on the hosts, so updates are rate-limited.
 
 use plasmavmc_types::{Operation, VmId};
 
@@ -11,11 +10,11 @@ use crate::transaction::Transaction;
 use crate::values::WAIT;
 use crate::view::{Stored, VmView};
 
-/// How many waiting VMs get a decision that says why they wait: the first ones in boot order. Only a limited number of
-/// decisions is kept. With more notes than that, each new one would push out another, which would be written again, and
-/// so on forever. For the other VMs, the reason is calculated when a client asks for it.
+/// How many waiting VMs, in boot order, get a decision that says why they wait. Only a limited number of decisions is
+/// kept: with more, each new one would evict another, which would be rewritten, forever. For the other VMs, the reason
+/// is computed on request.
 pub const MAX_WAIT_DECISIONS: usize = 500;
-/// The minimum time between two notes in one operation.
+/// The minimum time between two updates of an operation's step.
 const STEP_INTERVAL_MS: u64 = 1000;
 /// The minimum time between two decisions with different numbers.
 const DECISION_INTERVAL_MS: u64 = 60_000;

@@ -43,7 +43,7 @@ pub enum HostAction {
     RemoveDisks { vm: VmId, attempt: AttemptId },
     /// Let the guest execute. If QEMU does not do it, kill that machine, which counts as a crash.
     Cont { vm: VmId, attempt: AttemptId },
-    /// Start QEMU as the source of the VM's migration has it, so that it waits for the memory.
+    /// Start a QEMU configured like that of the migration's source, waiting for the incoming memory.
     ReceiveMigration {
         vm: VmId,
         attempt: AttemptId,
@@ -52,10 +52,10 @@ pub enum HostAction {
     },
     /// Send the memory to the QEMU that waits for it. Ends with a [`super::Sending`], also if the record is deleted.
     SendMigration { vm: VmId, attempt: AttemptId },
-    /// Let a guest go on whose memory has arrived, once no program of a replica has its disks open. The claims beside
-    /// its disks are still to be made: [`super::Local::lease_unsure`] is set.
+    /// Resume a guest whose memory has arrived, once no replica process has its disks open. Its claim files are still
+    /// to be created: [`super::Local::lease_unsure`] is set.
     ResumeOnDestination { vm: VmId, attempt: AttemptId },
-    /// Let a guest go on here although its memory was sent, because the migration has ended without a commit.
+    /// Resume a guest on the source although its memory was sent, because the migration ended without a commit.
     ResumeOnSource { vm: VmId, attempt: AttemptId },
     /// Pause the guest because its disks may not grow now. Only after its status says so.
     Pause { vm: VmId, attempt: AttemptId },
@@ -87,10 +87,10 @@ pub enum HostAction {
         attempt: AttemptId,
         why: KillReason,
     },
-    /// Carry out an order on a running machine. It ends with an outcome, or when the process is gone.
+    /// Execute a command on a running machine. It ends with an outcome, or when the process is gone.
     Command(Box<CommandRequest>),
-    /// Ask the guest to power off, as a graceful stop does, because this host is about to be switched off. The VM stays
-    /// wanted on. A request that fails is retried; at `until_ms`, by the wall clock, the VM is killed.
+    /// Ask the guest to power off, as in a graceful stop, because this host is shutting down. The desired power stays
+    /// on. A failed request is retried; at `until_ms`, by the wall clock, the VM is killed.
     StopForShutdown {
         vm: VmId,
         attempt: AttemptId,
@@ -150,7 +150,7 @@ pub enum WriteKind {
     FailCommand(OperationId),
     /// Repairs what was left half done: the desired power state after a stop that failed.
     RestoreDesiredPower,
-    /// Says how far a migration is, or gives it up.
+    /// Reports the progress of a migration, or aborts it.
     Migration,
     /// Gives the VM to the destination of its migration.
     CommitMigration,
@@ -165,13 +165,13 @@ pub enum KillReason {
     Deleted,
     /// A client requested it.
     Requested(OperationId),
-    /// The VM is wanted off, or its host is about to be switched off, and its guest has never executed.
+    /// The guest has never executed, and the VM's desired power is off or its host is shutting down.
     StartCancelled,
     /// This host is about to be switched off, and the guest cannot power off, or did not do so in time.
     HostShutdown,
 }
 
-/// An order for a machine.
+/// A command for a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandRequest {
     pub vm: VmId,
@@ -184,9 +184,9 @@ pub struct CommandRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LifecycleCommand {
-    /// First the gate, unless it was passed already: ask the guest agent, as the VM's policy says. If it does not
-    /// respond, the outcome is `AGENT_SILENT` and nothing has changed. Then commit `passed`; if that fails because
-    /// something has changed, end without an outcome. Then ask the guest to power off.
+    /// First check the guest agent as the VM's policy requires, unless that check has already passed. If the agent does
+    /// not respond, the outcome is `AGENT_SILENT` and nothing has changed. Then commit `passed`; on a conflict, end
+    /// without an outcome. Then ask the guest to power off.
     Stop {
         agent_check: AgentCheck,
         passed: Option<Box<Transaction>>,

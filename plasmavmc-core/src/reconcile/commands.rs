@@ -1,12 +1,11 @@
-//! Carries out clients' orders for a VM on this host.
+//! Executes clients' commands (stop, reboot, pause and so on) for a VM on this host.
 //!
 //! ```text
 //!  pending --verdict--> finished at once, failed at once, or taken (Running, with this host as its runner)
 //!  taken --> order at the machine --> outcome, or the process gone --> finished or failed
 //! ```
-//! After a restart, the server finds orders that its earlier run took. It continues those that can be continued (a
-//! stop, a restart) and repeats those that can be repeated (pause, resume). For the rest it reports that the result is
-//! unknown.
+//! After a restart, the server finds the commands that its previous process claimed. It continues stops and restarts,
+//! repeats pauses and resumes, and reports an unknown outcome for the rest.
 
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, Condition, DesiredPower, Operation, OperationError, OperationKind, OperationState,
@@ -22,10 +21,10 @@ use crate::view::Stored;
 use crate::vms::conditions;
 use crate::vms::lifecycle::{AdmissionVerdict, verdict};
 
-/// How long after its deadline an order that is being carried out may still report its own outcome.
+/// How long after its deadline a running command may still report its own outcome.
 const GRACE_MS: u64 = 3000;
-/// How long a guest may take to go down that was asked to by an earlier run of the server, or for an order that was
-/// given up. Its agent still answers for a while.
+/// How long a guest may take to shut down after a request by a previous server process, or by a command that has since
+/// failed. Its agent keeps responding for a while.
 pub(super) const GUEST_SHUTDOWN_GRACE_MS: u64 = 30_000;
 
 /// What is to be written about an operation, if anything.
@@ -50,7 +49,7 @@ pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
 /// The next action on the machine.
 pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let operation = next_command(placed).filter(|operation| placed.is_claimed_here(operation))?;
-    // A guest that has powered off takes no orders. Its process ends soon, and that decides what follows.
+    // A guest that has powered off accepts no commands. Its process exits soon, and that decides what follows.
     let ignores_commands = |machine: &&ObservedMachine| {
         matches!(
             machine.observed,
@@ -73,7 +72,7 @@ pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
         OperationKind::Restart { force: false } if conditions::has(status, conditions::RESTARTING) => {
             stop_to_restart(placed, operation)?
         }
-        // Not again after a restart of the server: the guest may have booted anew already.
+        // Not repeated after a server restart: the guest may have rebooted already.
         OperationKind::Reboot if placed.context.local.claimed_command == Some(operation.value.id) => {
             LifecycleCommand::Reboot
         }
@@ -91,7 +90,7 @@ pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     })))
 }
 
-/// The order to handle now: a forced stop first, otherwise the oldest.
+/// The command to handle now: a forced stop first, otherwise the oldest.
 fn next_command<'a>(placed: &PlacedVm<'a>) -> Option<&'a Stored<Operation>> {
     let commands = || {
         placed
@@ -106,7 +105,7 @@ fn next_command<'a>(placed: &PlacedVm<'a>) -> Option<&'a Stored<Operation>> {
     active().find(is_forced_stop).or_else(|| active().next())
 }
 
-/// Handles an order that no host has taken yet.
+/// Handles a command that no host has claimed yet.
 fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let kind = operation.value.action()?;
     if placed.now_ms() >= operation.value.deadline_ms {
@@ -188,7 +187,7 @@ fn claim(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
     Some(placed.write(WriteKind::ClaimCommand(id), change))
 }
 
-/// Continues an order that this host has taken.
+/// Continues a command that this host has claimed.
 fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let local = placed.context.local;
     let (id, kind) = (operation.value.id, operation.value.action()?);
@@ -220,7 +219,7 @@ fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostA
         OperationKind::Reset => {
             (local.claimed_command != Some(id)).then(|| fail(placed, operation, unknown_outcome_error(kind)))
         }
-        // Orders that can be repeated are carried out again.
+        // Idempotent commands are executed again.
         _ => None,
     }
 }
@@ -282,7 +281,8 @@ fn wait_for_agent(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Optio
     Some(placed.write(WriteKind::Report, change))
 }
 
-/// A graceful stop. Once the gate is passed, the VM is wanted off, which also records that the gate was passed.
+/// A graceful stop. Once the agent check passes, the desired power is set to off, which also records that the check
+/// passed.
 fn stop(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleCommand {
     if placed.record.value.power() == DesiredPower::Off {
         return LifecycleCommand::Stop {
@@ -301,7 +301,7 @@ fn stop(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleComman
     }
 }
 
-/// The same for a restart. The VM stays wanted on, so a condition records that the gate was passed.
+/// The same for a restart. The desired power stays on, so a condition records that the agent check passed.
 fn stop_to_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<LifecycleCommand> {
     let status = &placed.status()?.value;
     if conditions::has(status, conditions::POWERING_OFF) {
@@ -341,7 +341,7 @@ fn finish(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> H
     placed.write(WriteKind::FinishCommand(operation.value.id), change)
 }
 
-/// A failed order changes nothing: the VM is wanted on again, if it still runs.
+/// A failed command changes nothing: if the VM still runs, its desired power is set back to on.
 fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationError) -> HostAction {
     let state = OperationState::Failed(error);
     let ended = operation.value.with_state(state, "failed", placed.now_ms());
@@ -358,7 +358,7 @@ fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationEr
     placed.write(WriteKind::FailCommand(operation.value.id), change)
 }
 
-/// Removes the conditions that end with the order.
+/// Removes the conditions that end with the command.
 fn remove_conditions(
     placed: &PlacedVm<'_>,
     change: Transaction,
@@ -374,8 +374,8 @@ fn remove_conditions(
     }
 }
 
-/// Handles a VM that runs and is wanted off, but has no stop in progress: a stop was given up while no server ran here.
-/// A failed stop changes nothing, so the VM is wanted on again.
+/// Handles a running VM with desired power off and no stop in progress: a stop was abandoned while no server ran here.
+/// A failed stop changes nothing, so the desired power is set back to on.
 fn restore_desired_power(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let runs = matches!(
         placed.live_machine()?.observed,
@@ -398,8 +398,7 @@ fn timeout_error(placed: &PlacedVm<'_>, kind: OperationKind) -> OperationError {
     let (reason, message) = match kind {
         OperationKind::Stop { force: false } => (
             "GUEST_DID_NOT_POWER_OFF",
-            "the guest did not power off in time and might still be shutting down. Check its \
-             console, or use force",
+            "the guest did not power off in time and might still be shutting down. Check its console, or use force",
         ),
         OperationKind::Restart { .. } | OperationKind::Reboot if runs => (
             "AGENT_SILENT",

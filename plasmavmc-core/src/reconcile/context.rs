@@ -165,8 +165,8 @@ impl<'a> PlacedVm<'a> {
         runner == Some(self.context.snapshot.host)
     }
 
-    /// Whether this host has taken a client's order and not carried it out yet. A VM that was started again for a
-    /// restart only has to respond; everything else that it needs for that is done as for any other VM.
+    /// Whether this host has claimed a client's command and not finished it. Excludes a restart whose VM has been
+    /// started again: that VM only has to respond, and is otherwise handled like any other.
     pub fn has_running_command(&self) -> bool {
         let marks = self.status().map(|status| &status.value);
         let is_marked = marks.is_some_and(|status| status.conditions.iter().any(conditions::is_operation_marker));

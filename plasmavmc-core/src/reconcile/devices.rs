@@ -1,4 +1,4 @@
-//! Adds and removes disks and network cards while the guest executes.
+//! Hot-plugs and unplugs disks and NICs.
 //!
 //! One change at a time, each based on what QEMU has now. The volume of a new disk is created, and added to the status,
 //! before QEMU opens it, as at a start.
@@ -20,7 +20,7 @@ pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return None;
     }
     let is_possible = |change: &DeviceChange| match change {
-        // Their keeper does it, because the replicas have to leave meanwhile.
+        // The keeper grows replicated disks, because the replicas must be detached meanwhile.
         DeviceChange::GrowDisk(_) => placed.context.vm.stored.replicas.is_none(),
         // The guest has to execute to release a device.
         _ => machine.observed == MachinePhase::Running || !change.is_removal(),

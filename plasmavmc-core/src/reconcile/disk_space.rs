@@ -5,7 +5,7 @@
 //!   runs --a write found no room--> halted by QEMU --> marked ------+
 //!                                    a client asks for a pause: the mark goes, and it stays paused
 //! ```
-//! The mark is a condition in the status. It is written before the pause, so that a restarted server can resume the
+//! Such a VM is marked by a status condition. It is written before the pause, so that a restarted server can resume the
 //! guest.
 //!
 //! Must never: resume a guest that a client has paused, or whose disk failed for another reason.
@@ -18,7 +18,7 @@ use super::input::{MachinePhase, ObservedMachine};
 use crate::disk_space::VmSpaceStatus;
 use crate::vms::conditions;
 
-/// The text of the mark, if the VM should have it.
+/// The text of the low-space condition, if the VM should have it.
 pub(super) fn condition_text(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<String> {
     let existing = conditions::no_space_reason(status).map(str::to_owned);
     match machine.observed {
@@ -76,13 +76,13 @@ pub(super) fn waiting_message(shortage: &str) -> String {
     format!("waiting for disk space: {shortage}. The VM continues automatically once space is freed")
 }
 
-/// Whether the guest did not execute before either. Then a client may have paused it, and no new mark undoes that.
+/// Whether the guest was already paused or frozen. A client may have paused it, and a new condition must not undo that.
 fn was_paused(status: &VmStatus) -> bool {
     matches!(status.state, ObservedState::Paused { .. } | ObservedState::Frozen)
 }
 
-/// The text of the mark if a write found no space. Only for disks in pools: for other files, this host does not know
-/// when there is space again.
+/// The condition text if a write failed for lack of space. Only for disks in pools: for other files, this host cannot
+/// tell when space is freed.
 fn disk_full_message(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<String> {
     let is_full = machine
         .conditions

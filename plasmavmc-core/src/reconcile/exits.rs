@@ -18,7 +18,7 @@ use crate::vms::visible::{failure_message, format_duration};
 /// A process is gone, or was never found.
 pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str) -> Option<HostAction> {
     let status = &placed.status()?.value;
-    // Also if the order was given up since: what it began ends with a start.
+    // Even if the command has failed since: the shutdown that it began is followed by a start.
     let is_stopped_to_start = conditions::has(status, conditions::POWERING_OFF)
         || conditions::has(status, conditions::REBOOTING)
         || (conditions::has(status, conditions::RESTARTING) && placed.active_restart().is_some());
@@ -28,7 +28,7 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     if !matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped) {
         return record_crash(placed, &format!("QEMU {}", exit), log_tail, Some(exit));
     }
-    // The guest has powered off, so the VM is wanted off from now on, no matter who requested it.
+    // The guest has powered off, so the desired power becomes off, whoever requested it.
     let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, Some(exit)))?;
     let change = placed.with_power(placed.transaction(), DesiredPower::Off);
     let change = finish_start_operations(
@@ -53,7 +53,7 @@ pub(super) fn record_stop(placed: &PlacedVm<'_>, exit: Option<QemuExit>) -> Opti
     Some(placed.write(WriteKind::Report, change))
 }
 
-/// The VM crashed: it is started again after a pause, or given up.
+/// The VM crashed: it is restarted after a backoff, or marked as failed.
 pub(super) fn record_crash(
     placed: &PlacedVm<'_>,
     what: &str,
@@ -141,7 +141,7 @@ fn finish_stops(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
     })
 }
 
-/// Notes in the restart or reboot that caused this how far it is.
+/// Updates the step of the restart or reboot that caused this exit.
 fn record_restart_step(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
     let Some(operation) = placed
         .active_restart()

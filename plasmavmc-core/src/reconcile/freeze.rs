@@ -39,7 +39,7 @@ pub(super) fn thaw(placed: &PlacedVm<'_>) -> Option<HostAction> {
         && placed.context.snapshot.lease.left_ms > MIN_LEASE_LEFT_MS
         && placed.context.local.lease_activity.is_none()
         && !placed.record.value.is_deleted()
-        // Its commit may be on its way. The migration is given up first.
+        // The migration's commit may be in flight, so the migration is aborted first.
         && placed.context.vm.stored.migration.is_none();
     is_due.then(|| HostAction::Thaw {
         vm: placed.context.id,

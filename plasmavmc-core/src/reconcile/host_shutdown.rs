@@ -5,10 +5,10 @@
 //!     |  silent: asked again                     ^
 //!     +-- paused, or the time is over -- killed -+
 //! ```
-//! The controller decides where the VM starts next: elsewhere, or here when the host is back. A client's order that
-//! this host has taken is carried out first.
+//! The controller decides where the VM starts next: elsewhere, or here when the host is back. A client's command that
+//! this host has claimed is executed first.
 //!
-//! Must never: store a VM as wanted off because its host leaves; leave anything running after the deadline.
+//! Must never: set a VM's desired power to off because its host shuts down; leave anything running after the deadline.
 
 use super::context::PlacedVm;
 use super::input::{MachinePhase, ObservedMachine};

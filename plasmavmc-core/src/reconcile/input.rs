@@ -24,13 +24,13 @@ pub enum MachinePhase {
     Prepared,
     Running,
     Paused(PauseCause),
-    /// A graceful stop is under way.
+    /// A graceful stop is in progress.
     Stopping,
-    /// A reboot is under way, in the same process.
+    /// A reboot is in progress, in the same process.
     Rebooting,
     /// Its guest has powered off; the process still holds the locks of the disks.
     PoweredOff,
-    /// It was ordered to end at once.
+    /// It is being killed.
     Terminating,
     /// It does not execute, because the lease of this host ended, until it is thawed.
     Frozen,
@@ -68,7 +68,7 @@ pub struct ObservedMachine {
     pub qemu: Option<QemuRunState>,
     pub agent: AgentHealth,
     pub guest: ReportedGuestInfo,
-    /// What its guest was asked for, and since when that has been so.
+    /// The readiness condition that the guest has met, and since when.
     pub ready: Option<(ReadyCondition, u64)>,
     /// What a person should know about it, such as a full disk.
     pub conditions: Vec<Condition>,
@@ -107,19 +107,19 @@ pub enum LeaseActivity {
     Updating,
 }
 
-/// How an order ended.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandOutcome {
     pub operation: OperationId,
     pub result: Result<(), OperationError>,
 }
 
-/// How far this process has come with sending the memory of a VM.
+/// The state of this process's outgoing memory transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransferState {
-    /// The progress, for people.
+    /// The progress, for display.
     InProgress(String),
-    /// QEMU has reported that the destination has everything. Its guest stands still.
+    /// QEMU has reported that the destination has all memory. The guest is paused.
     Sent,
     Failed(String),
 }
@@ -129,7 +129,7 @@ pub enum TransferState {
 pub struct LaunchFailure {
     pub attempt: AttemptId,
     pub kind: LaunchFailureKind,
-    /// For people, with QEMU's last words if there are any.
+    /// Human-readable, with the tail of QEMU's output if there is any.
     pub text: String,
 }
 
@@ -151,7 +151,7 @@ pub enum LaunchFailureKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalVmState {
     pub machine: Option<ObservedMachine>,
-    /// A process of the VM runs here that could not be taken over, so nothing may be started. Says why.
+    /// Why a running process of the VM could not be adopted. While set, nothing may be started.
     pub adoption_failure: Option<String>,
     /// At most one thing is done with a machine at a time; only a kill may interrupt it.
     pub activity: Option<MachineActivity>,
@@ -174,9 +174,9 @@ pub struct LocalVmState {
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
     /// The device changes of a generation that could not be made.
     pub failed_changes: Option<(Generation, Vec<FailedDeviceChange>)>,
-    /// The operation that this process took and has not begun to carry out. Set when the transaction is sent.
+    /// The operation that this process has claimed and not begun to execute. Set when the transaction is sent.
     pub claimed_command: Option<OperationId>,
-    /// The outcome of the last order, until the view shows that the operation has ended.
+    /// The outcome of the last command, until the view shows that the operation has ended.
     pub outcome: Option<CommandOutcome>,
     /// The last attempt for which this process has begun to start a QEMU that receives a migration.
     pub incoming_attempt: Option<AttemptId>,
@@ -185,8 +185,8 @@ pub struct LocalVmState {
     /// The guard was asked to start or stop enforcing the lease on the machine and has not confirmed it. It may have
     /// done so.
     pub lease_unconfirmed: bool,
-    /// The newest status that was compared by a transaction without a known outcome. That transaction may still be
-    /// committed, until there is a newer status.
+    /// The newest status revision compared by a transaction with an unknown outcome. That transaction may still commit
+    /// until there is a newer status.
     pub in_doubt_revision: u64,
     /// An unused id, for the next attempt.
     pub new_attempt: AttemptId,
@@ -227,9 +227,9 @@ pub struct HostVm {
     pub stored: VmView,
     /// Its operations that have not ended, oldest first.
     pub operations: Vec<Stored<Operation>>,
-    /// When a restart or reboot was last given up whose guest may have been asked to power off.
+    /// The time of the last failed restart or reboot whose guest may have been asked to power off.
     pub restart_failed_at_ms: Option<u64>,
-    /// The unmet dependencies of the VM, for people.
+    /// The unmet dependencies of the VM, for display.
     pub waits_for: Option<String>,
     /// Whether a claim of this host would be leased.
     pub lease_decision: LeaseDecision,
@@ -246,7 +246,7 @@ pub struct OwnSession {
 /// What this host knows about its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OwnLease {
-    /// How long it still lasts, by this host's own clock; 0: it is over.
+    /// The remaining time, by this host's own clock; 0: expired.
     pub left_ms: u64,
     /// How many members of the store vote, as far as this host knows.
     pub voters: usize,

@@ -7,10 +7,10 @@
 //!   placed elsewhere: Kill                           named by neither the record nor the status: Kill
 //!   still placed here, and no record: Stay
 //! ```
-//! Only the process that has seen its QEMU finish commits. After a restart, a server gives the migration up.
+//! Only the process that saw its QEMU finish commits. After a restart, a server aborts the migration.
 //!
-//! Must never: let the guest go on at the source while the record exists; let it go on at the destination before the
-//! status names that QEMU.
+//! Must never: resume the guest at the source while the record exists; resume it at the destination before the status
+//! names that QEMU.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -79,7 +79,7 @@ fn is_in_switchover(machine: &ObservedMachine) -> bool {
     )
 }
 
-/// Lets the guest go on at its new host. Nothing is reported and no order is taken before, except a forced stop.
+/// Resumes the guest on its new host. Until then, nothing is reported and no command is claimed, except a forced stop.
 fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> MigrationStep {
     if placed
         .operations()
@@ -90,7 +90,7 @@ fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Mi
     match machine.observed {
         MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested)
             if placed.context.local.activity.is_none() => {}
-        // A report would lose the knowledge that it still has to go on.
+        // A status report would erase the fact that the guest still has to be resumed.
         MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested) | MachinePhase::Frozen => {
             return Break(None);
         }
@@ -268,7 +268,7 @@ impl<'a> MigrationContext<'a> {
         }
     }
 
-    /// Why the source must not go on with it.
+    /// Why the source must abort the migration.
     fn abort_reason(&self, placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<&'static str> {
         let has_command = placed
             .operations()
@@ -295,8 +295,8 @@ impl<'a> MigrationContext<'a> {
         }
     }
 
-    /// The destination was chosen for the stored specification, but opens what the running QEMU has. A file that only
-    /// this one names may be somebody else's there.
+    /// The destination was chosen for the stored spec, but opens the files of the running QEMU. A file that only the
+    /// running spec names may belong to somebody else there.
     fn is_spec_compatible(&self, running: &VmSpec, desired: &VmSpec) -> bool {
         let is_known = |location| desired.locations().any(|stored| stored == location);
         let can_be_copied = !self.record.value.copies_disks || have_same_files(running, desired);
@@ -351,7 +351,7 @@ impl<'a> MigrationContext<'a> {
         let to = self.record.value.to.placement.host;
         let mut next = after_migration(replicas.clone(), to, placed.now_ms());
         (next.epoch, next.moving) = (replicas.epoch.next()?, None);
-        // Otherwise the destination would begin to bring it up to date.
+        // Otherwise the destination would start to resync the source's replica.
         if let Some(own) = next
             .replicas
             .get_mut(&self.context.snapshot.host)

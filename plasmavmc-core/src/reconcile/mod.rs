@@ -101,7 +101,7 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
         return Some(clear);
     }
     let placed = context.placed_here()?;
-    // A guest with replicated disks executes only after their record says which copies get its writes.
+    // A guest with replicated disks executes only after the replica record says which replicas receive its writes.
     let replicas = context.vm.stored.replicas.as_ref();
     if placed.live_machine().is_some() && replicas.is_some_and(|replicas| !replicas.value.live) {
         return None;

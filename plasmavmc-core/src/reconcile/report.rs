@@ -14,13 +14,13 @@ use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
 
-/// How long a guest without an answering agent may take to go down after the order was given up, such as one that
-/// installs updates.
+/// How long a guest with an unresponsive agent may take to power off after the operation was abandoned, for example
+/// while it installs updates.
 const SLOW_SHUTDOWN_GRACE_MS: u64 = 30 * 60_000;
-/// How soon a guest goes on after a replica has left the record, at the latest.
+/// The maximum time until a guest resumes after a replica has left the in-sync set.
 const REPLICA_DETACH_GRACE_MS: u64 = 2000;
 
-/// What is to be written about the VM itself, if anything.
+/// Returns the status update for the VM, if one is needed.
 pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
     if let Some(machine) = placed.machine() {
@@ -65,8 +65,8 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     }
 }
 
-/// Whether a write has failed because a replica leaves. The guest goes on in a moment, and no disk needs a repair. If it
-/// is the own disk that has failed, the VM moves to the replica, unless its policy forbids that.
+/// Whether a write failed because a replica is being detached. The guest resumes shortly, and no disk needs repair. If
+/// the local disk failed, the VM fails over to the replica, unless its HA policy forbids that.
 fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
     let has_failed = machine.observed == MachinePhase::Paused(PauseCause::IoError) || !machine.conditions.is_empty();
     let may_move = placed.record.value.spec().ha != HaPolicy::Off;
@@ -156,8 +156,8 @@ fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachi
     Some(placed.write(WriteKind::Report, change))
 }
 
-/// Whether the guest may still power off because of a restart or reboot that was given up. The agent of such a guest may
-/// answer for a while. Later, an answer shows that the guest stays up, and if it powers off then, somebody wants it off.
+/// Whether the guest may still power off because of an abandoned restart or reboot. Its agent may keep responding for a
+/// while. A later response shows that the guest stays up, so a power-off after that is intentional.
 fn may_still_power_off(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
     let grace_ms = match machine.agent {
         AgentHealth::Responding => GUEST_SHUTDOWN_GRACE_MS,
@@ -167,7 +167,7 @@ fn may_still_power_off(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool
     given_up.is_some_and(|at_ms| placed.now_ms() < at_ms.saturating_add(grace_ms))
 }
 
-/// A process runs that the server could not take over. Nothing is started beside it, and the status says why.
+/// Reports a process that the server could not adopt. No second process is started, and the status says why.
 fn report_unadopted(placed: &PlacedVm<'_>, status: &VmStatus, why: &str) -> Option<HostAction> {
     let text = format!("a process of the VM is running on this host and could not be adopted: {why}");
     let next = placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::NOT_ADOPTED, text))?;

@@ -23,7 +23,7 @@ pub(super) const MIN_LEASE_MS: u64 = 1000;
 /// How soon to check for a renewed lease, which comes with a heartbeat.
 const LEASE_POLL_INTERVAL_MS: u64 = 250;
 
-/// Claims a VM, or reports that nothing runs of a VM that is wanted off.
+/// Claims a VM, or reports it as stopped if its desired state is off.
 pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let local = placed.context.local;
     // An earlier claim may not be visible yet, and a machine that is gone is cleared first.

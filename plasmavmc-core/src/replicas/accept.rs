@@ -1,6 +1,6 @@
-//! An operator goes on with an older copy, because everything newer is out of reach.
+//! Lets an operator promote a stale replica when all newer ones are unreachable.
 //!
-//! Must never: use a copy that is a mixture; let a newer copy be overwritten when it comes back.
+//! Must never: use a partially synced replica; let a newer replica be overwritten when it comes back.
 
 use plasmavmc_types::{HostId, Replica, ReplicaEpoch, ReplicaState};
 use thiserror::Error;
@@ -22,9 +22,9 @@ pub enum AcceptReplicaError {
     CounterExhausted,
 }
 
-/// Makes the older copy on a host the valid one. The operator has confirmed that the owner is switched off, and the host
-/// has said which copy its `files` are. The record may no longer name them, if their pool was restored from a backup.
-/// Copies that have more are kept aside when they come back.
+/// Promotes the stale replica on a host. The operator has confirmed that the primary is powered off, and the host has
+/// reported the replica id of its `files`. The record may no longer list them if their pool was restored from a backup.
+/// Newer replicas are preserved when they come back.
 pub fn accept(
     set: &ReplicaSet<'_>,
     host: HostId,
@@ -52,7 +52,7 @@ pub fn accept(
     let mut next = set.next_record().ok_or(AcceptReplicaError::CounterExhausted)?;
     let mut newer = Vec::new();
     for (at, replica) in &mut next.replicas {
-        // Against a backup, an older copy may be the newer one.
+        // A stale replica may still be newer than files restored from a backup.
         if is_in(replica) || replica.state == ReplicaState::OutOfSync && set.replica(host).is_none() {
             replica.state = ReplicaState::Diverged;
             newer.push(*at);

@@ -1,26 +1,26 @@
-//! Where the copies of a VM are, and who owns them.
+//! Places the replicas of a VM and chooses the primary.
 //!
-//! Must never: give a VM to a host that lacks a write while a copy that has it may come back by itself; take the
-//! ownership from a host that may still execute the VM.
+//! Must never: promote a replica that lacks a write while one that has it may come back by itself; demote a primary
+//! that may still execute the VM.
 
 use plasmavmc_types::{AttemptId, HostId, Replica, ReplicaMigration, ReplicaState};
 
 use super::{ReplicaSet, mark_out_of_sync};
 use crate::transaction::Transaction;
 
-/// What the leader sees.
+/// The input of the leader's decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaLeaderInput<'a> {
     pub set: &'a ReplicaSet<'a>,
-    /// The hosts that may have a copy, best first. A host that has been away for long is not among them, nor one that
-    /// is drained: their copies are replaced.
+    /// The hosts eligible for a replica, best first. Excludes drained and long-offline hosts: their replicas are
+    /// replaced.
     pub hosts: &'a [HostId],
-    /// How long no copy has been there.
+    /// How long no in-sync replica has been available.
     pub unavailable_ms: u64,
     pub now_ms: u64,
 }
 
-/// The next change of the record; `None`: all is as it should be.
+/// The next change to the record, or `None` if none is needed.
 pub fn step(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     if input.set.is_deleted() {
         return delete_empty_record(input.set);
@@ -35,21 +35,21 @@ pub fn step(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
         .or_else(|| drop_surplus(input))
 }
 
-/// Deletes the record of a deleted VM if it names no copy. The host that removed the last one did not know yet that the
-/// VM is deleted, and no other host will do it.
+/// Deletes the record of a deleted VM if it lists no replica. The host that removed the last one had not yet seen the
+/// VM's deletion, and no other host will clean up.
 fn delete_empty_record(set: &ReplicaSet<'_>) -> Option<Transaction> {
     let replicas = &set.replicas.value;
     replicas.replicas.is_empty().then(|| set.commit(replicas.clone()))
 }
 
-/// The host that goes on with the VM, if its owner cannot.
+/// The host to promote if the primary is lost.
 fn successor(input: &ReplicaLeaderInput<'_>) -> Option<HostId> {
     let candidates = promotion_candidates(input.set, input.unavailable_ms).into_iter();
     let successor = candidates.min_by_key(|host| rank(input, *host));
     successor.filter(|_| has_lost_primary(input.set))
 }
 
-/// Whether the owner neither executes the VM nor has everything for certain.
+/// Whether the primary neither executes the VM nor is known to be in sync.
 pub fn has_lost_primary(set: &ReplicaSet<'_>) -> bool {
     let primary = set.primary();
     let has_rebooted = set.replica(primary).and_then(|replica| replica.boot) != set.boot_id(primary);
@@ -61,7 +61,7 @@ pub fn has_lost_primary(set: &ReplicaSet<'_>) -> bool {
 /// The other hosts on which the VM may start.
 pub fn promotion_candidates(set: &ReplicaSet<'_>, unavailable_ms: u64) -> Vec<HostId> {
     let primary = set.primary();
-    // If nobody has everything for certain, the owner has the first choice, as long as it can have any.
+    // If no replica is known to be in sync, the primary has priority as long as it can start.
     let can_primary_start = set.has_open_session(primary)
         && set
             .replica(primary)
@@ -78,7 +78,7 @@ fn rank(input: &ReplicaLeaderInput<'_>, host: HostId) -> usize {
     position.unwrap_or(usize::MAX)
 }
 
-/// Adds to a transaction that places the VM on one of its [`promotion_candidates`] what the record has to say about that.
+/// Adds the replica record update to a transaction that places the VM on one of its [`promotion_candidates`].
 pub fn promote(set: &ReplicaSet<'_>, successor: HostId, write: Transaction) -> Option<Transaction> {
     let mut next = set.next_record()?;
     next.live = false;
@@ -86,8 +86,8 @@ pub fn promote(set: &ReplicaSet<'_>, successor: HostId, write: Transaction) -> O
     Some(set.expect_sessions(set.commit_with(write, next), [set.primary(), successor]))
 }
 
-/// Forgets the copy of a host that was removed from the cluster. As long as no other host has everything, it is kept:
-/// it shows that data is missing.
+/// Removes the replica of a host that was removed from the cluster. The entry stays while no other host is in sync: it
+/// shows that data is missing.
 pub fn prune_removed_host(set: &ReplicaSet<'_>) -> Option<Transaction> {
     let is_removed = |host: &&HostId| set.view.hosts.get(host).is_none_or(|host| host.record.is_none());
     let mut hosts = set.replicas.value.replicas.keys();
@@ -97,7 +97,7 @@ pub fn prune_removed_host(set: &ReplicaSet<'_>) -> Option<Transaction> {
     Some(set.commit(next))
 }
 
-/// Keeps a surplus copy that is needed again.
+/// Keeps a surplus replica that is needed again.
 fn cancel_drop(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     let set = input.set;
     let replicas = &set.replicas.value.replicas;
@@ -110,7 +110,7 @@ fn cancel_drop(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     Some(set.commit(next))
 }
 
-/// The hosts whose copies need not be replaced. The owner's is needed as long as the VM is there.
+/// The hosts whose replicas need no replacement. The primary's is needed as long as the VM is placed on it.
 fn retained_hosts(input: &ReplicaLeaderInput<'_>) -> impl Iterator<Item = HostId> {
     let replicas = input.set.replicas.value.replicas.iter();
     let kept = replicas.filter(|(_, replica)| replica.state != ReplicaState::Diverged && !replica.is_surplus);
@@ -118,7 +118,7 @@ fn retained_hosts(input: &ReplicaLeaderInput<'_>) -> impl Iterator<Item = HostId
         .filter(|host| *host == input.set.primary() || input.hosts.contains(host))
 }
 
-/// Adds a copy where one is missing. It has no data, so it counts as being copied from the beginning.
+/// Adds a missing replica. It has no data, so it starts in the syncing state.
 fn add_replica(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     let set = input.set;
     let lacks_one = retained_hosts(input).count() < set.desired_count();
@@ -140,7 +140,7 @@ fn add_replica(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     Some(set.commit(next))
 }
 
-/// Gives up a copy that is not needed, if two others have everything without it. Its host deletes it.
+/// Marks a surplus replica for deletion by its host, if two others are in sync.
 fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     let set = input.set;
     let replicas = &set.replicas.value;
@@ -172,7 +172,8 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     Some(set.expect_sessions(set.commit(next), set.in_sync_except(*host)))
 }
 
-/// Whether a snapshot would be lost with the copy of this host. One that was taken while a replica was out never reaches it.
+/// Whether dropping this host's replica would lose a snapshot. A snapshot taken while a replica was out of sync never
+/// reaches it.
 fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
     let points = set.view.vms.get(&set.vm).and_then(|vm| vm.restore_points.as_ref());
     let mut snapshots = points.iter().flat_map(|points| &points.value.snapshots);
@@ -181,8 +182,8 @@ fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
     })
 }
 
-/// Moves the running VM to another host that has everything. `None`: it does not run, moves already, or the host's copy
-/// is not there.
+/// Moves the running VM to another in-sync host. `None`: it is not running, is already moving, or the host's replica is
+/// not in sync.
 pub fn begin_move(set: &ReplicaSet<'_>, to: HostId, attempt: AttemptId) -> Option<Transaction> {
     let replicas = &set.replicas.value;
     let can_move = replicas.live && set.is_on() && replicas.moving.is_none() && to != set.primary();

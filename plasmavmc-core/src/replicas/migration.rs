@@ -1,8 +1,8 @@
-//! What the copies of a VM have to do with its live migration.
+//! The role of replicas in live migration.
 //!
-//! The destination gets a copy, as any other host would. Once that has everything, the owner's keeper writes the move
-//! into the record of the copies. From then on it lets the guest go on only after it has taken the move out again, and
-//! the commit of the migration compares this record.
+//! The destination gets a replica like any other host. Once it is in sync, the primary's keeper writes the move into
+//! the replica record. From then on the keeper resumes the guest only after removing the move again, and the
+//! migration's commit compares this record.
 
 use plasmavmc_types::{HostId, Migration, ReplicaMigration, ReplicaRecord, ReplicaState};
 
@@ -11,7 +11,7 @@ use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 
-/// The move that the record of the copies has to name for this migration.
+/// The move that the replica record must contain for this migration.
 pub(crate) fn replica_move(migration: &Migration) -> ReplicaMigration {
     ReplicaMigration {
         to: migration.to.placement.host,
@@ -24,12 +24,12 @@ impl<'a> ReplicaSet<'a> {
         self.view.vms.get(&self.vm)?.current_migration()
     }
 
-    /// The host that needs a copy because the VM migrates to it, however many copies the VM is to have.
+    /// The migration destination, which needs a replica regardless of the desired replica count.
     pub fn destination(&self) -> Option<HostId> {
         self.migration().map(|migration| migration.value.to.placement.host)
     }
 
-    /// Lets the migration go on, if its destination has everything. For an owner that has nothing else to do.
+    /// Lets the migration proceed if its destination is in sync. Called by a primary that is otherwise idle.
     pub fn ready_to_migrate(&self) -> Option<Transaction> {
         let migration = self.migration().filter(|it| it.value.receiver.is_none())?;
         let ReplicaMigration { to, attempt } = replica_move(&migration.value);
@@ -41,15 +41,16 @@ impl<'a> ReplicaSet<'a> {
         self.migration().is_some_and(|it| replica_move(&it.value) == moving)
     }
 
-    /// Whether the memory may be on its way, or has just arrived. The owner leaves its QEMU alone meanwhile.
+    /// Whether the memory transfer may be in progress or has just finished. The primary does not touch its QEMU
+    /// meanwhile.
     pub fn is_switching_over(&self) -> bool {
         let is_arriving = self.view.vms.get(&self.vm).is_some_and(VmView::is_arriving);
         is_arriving || self.migration().is_some_and(|it| it.value.receiver.is_some())
     }
 }
 
-/// The record after a live migration to this host. The other copies are equal at that moment, but the new QEMU writes
-/// only to its own.
+/// The record after a live migration to this host. All replicas are identical at that moment, but the new QEMU writes
+/// only to the local one.
 pub(crate) fn after_migration(mut replicas: ReplicaRecord, to: HostId, now_ms: u64) -> ReplicaRecord {
     for (_, replica) in replicas.replicas.iter_mut().filter(|(host, _)| **host != to) {
         if replica.state == ReplicaState::InSync {

@@ -1,8 +1,9 @@
-//! Replicated disks: which host has which bytes, and who may go on with them.
+//! Replicated disks: which host has which data, and which may run the VM.
 //!
-//! A VM has copies of its disks on plain disks of several hosts. QEMU runs on one of them, the *owner*, and answers the
-//! guest only when all copies *in* the set have a write. One record ([`Copies`]) names the set. Three functions decide
-//! everything, each from the record and what its caller sees: [`primary::step`], [`replica::step`], [`leader::step`].
+//! A VM has replicas of its disks on the local disks of several hosts. QEMU runs on one of them, the *primary*, and
+//! acknowledges a write only when all replicas *in* the set have it. One record ([`Copies`]) lists the set. Three
+//! functions decide everything, each from the record and its caller's observations: [`primary::step`],
+//! [`replica::step`], [`leader::step`].
 //!
 //! ```text
 //!            owner: commit, then copy             owner: all written and flushed, then commit
@@ -11,11 +12,11 @@
 //!      +------------------- owner: commit, then take it out of QEMU, then go on -----------------+
 //! ```
 //!
-//! What was not flushed is gone when a host reboots. So being in the set is bound to the boot of the copy's host: a copy
-//! is *there* if it is `in`, its host's session is open, and the host has not rebooted since.
+//! A reboot loses unflushed writes, so membership in the set is tied to the host's boot: a replica is *in sync* if it
+//! is `in`, its host's session is open, and the host has not rebooted since.
 //!
-//! Must never: let a guest read a copy that lacks a write which the guest knows to be done; overwrite the only copy that
-//! has it; write to a file from two hosts.
+//! Must never: let a guest read a replica that lacks an acknowledged write; overwrite the only replica that has it;
+//! write to a file from two hosts.
 
 use plasmavmc_types::{
     BootId, DesiredPower, HostId, Placement, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, Session, VmId,
@@ -37,14 +38,14 @@ mod summary;
 
 pub use summary::describe;
 
-/// How many copies it takes to survive the loss of a host.
+/// The number of replicas needed to survive the loss of a host.
 pub const MIN_REPLICAS: usize = 2;
 
-/// A copy whose host has rebooted has everything that was flushed. It may start the VM, as after a power cut, if no better
-/// one can come back, or none has in this time.
+/// A replica whose host has rebooted has all flushed writes. It may start the VM, as after a power cut, if no better
+/// one can come back, or none has within this time.
 pub const COLD_START_AFTER_MS: u64 = 180_000;
 
-/// What the store says about the disks of one VM.
+/// The stored replication state of one VM.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaSet<'a> {
     pub view: &'a ClusterView,
@@ -67,7 +68,7 @@ impl<'a> ReplicaSet<'a> {
         })
     }
 
-    /// The host whose QEMU reads its own copy and writes to all.
+    /// The host whose QEMU reads the local replica and writes to all.
     pub fn primary(&self) -> HostId {
         self.placement.value.host
     }
@@ -88,7 +89,7 @@ impl<'a> ReplicaSet<'a> {
         self.record.map(VmRecord::spec)
     }
 
-    /// How many copies the VM is to have.
+    /// The desired number of replicas.
     fn desired_count(&self) -> usize {
         self.spec().map_or(MIN_REPLICAS, |spec| spec.replicas as usize)
     }
@@ -111,27 +112,27 @@ impl<'a> ReplicaSet<'a> {
         self.session(host).map(|session| session.boot_id)
     }
 
-    /// The other hosts whose copies are in the set.
+    /// The other hosts whose replicas are in the set.
     pub fn in_set_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Replica)> {
         let replicas = self.replicas.value.replicas.iter();
         let replicas = replicas.filter(move |(at, replica)| **at != host && replica.state == ReplicaState::InSync);
         replicas.map(|(at, replica)| (*at, replica))
     }
 
-    /// Whether the copy of a host has everything, and can be used now.
+    /// Whether the replica on a host has all writes and is available.
     pub fn is_in_sync(&self, host: HostId) -> bool {
         let is_in = |replica: &Replica| replica.state == ReplicaState::InSync && replica.boot == self.boot_id(host);
         self.has_open_session(host) && self.replica(host).is_some_and(is_in)
     }
 
-    /// The hosts whose copies are there, except one.
+    /// The hosts with in-sync replicas, except `host`.
     fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
         self.in_set_except(host)
             .map(|(at, _)| at)
             .filter(|at| self.is_in_sync(*at))
     }
 
-    /// Whether another host than this one has everything, or is about to.
+    /// Whether another host is in sync, or is about to be.
     pub fn has_standby(&self, host: HostId) -> bool {
         self.replicas.value.replicas.iter().any(|(at, replica)| {
             let is_joining =
@@ -152,7 +153,7 @@ impl<'a> ReplicaSet<'a> {
         hosts.map(|(id, _)| *id).collect()
     }
 
-    /// For how long all hosts of the set that are away have been silent.
+    /// How long all offline hosts of the set have been silent.
     pub fn unavailable_ms(&self, heartbeat_ages: &HeartbeatAges) -> u64 {
         let replicas = self.replicas.value.replicas.iter();
         let offline =
@@ -163,7 +164,7 @@ impl<'a> ReplicaSet<'a> {
             .unwrap_or_default()
     }
 
-    /// Whether a copy that is `in`, but whose host has rebooted, is the best one that can be had.
+    /// Whether a replica that is `in`, but whose host has rebooted, is the best available.
     fn may_cold_start(&self, unavailable_ms: u64) -> bool {
         let in_set = || {
             self.replicas
@@ -172,7 +173,7 @@ impl<'a> ReplicaSet<'a> {
                 .iter()
                 .filter(|(_, replica)| replica.state == ReplicaState::InSync)
         };
-        // A host that is in contact again after a reboot has lost its cache. One that is away may still have it.
+        // A host that is back after a reboot has lost its page cache. An offline host may still have it.
         let are_all_back = in_set().all(|(host, _)| self.has_open_session(*host));
         let is_any_in_sync = in_set().any(|(host, _)| self.is_in_sync(*host));
         !is_any_in_sync && (are_all_back || unavailable_ms >= COLD_START_AFTER_MS)
@@ -184,7 +185,7 @@ impl<'a> ReplicaSet<'a> {
         config.map_or(0, |config| config.value.recovery.generation)
     }
 
-    /// The record with the next epoch, to be changed and committed. `None`: there are no more numbers.
+    /// The record with the next epoch, to be changed and committed. `None`: the epochs are exhausted.
     fn next_record(&self) -> Option<ReplicaRecord> {
         Some(ReplicaRecord {
             epoch: self.next_epoch()?,
@@ -196,8 +197,8 @@ impl<'a> ReplicaSet<'a> {
         self.replicas.value.epoch.next_in(self.recovery_generation())
     }
 
-    /// Writes the record, unless it or the placement has changed since it was read. The record of a deleted VM goes with
-    /// its last copy.
+    /// Writes the record, unless it or the placement has changed since it was read. The record of a deleted VM is
+    /// deleted with its last replica.
     fn commit(&self, next: ReplicaRecord) -> Transaction {
         self.commit_with(Transaction::new(), next)
     }
@@ -223,14 +224,14 @@ impl<'a> ReplicaSet<'a> {
         })
     }
 
-    /// Makes a host the owner, with a new incarnation: whatever QEMU was started before has lost the VM.
+    /// Makes a host the primary, with a new incarnation that invalidates every earlier QEMU.
     fn set_primary(&self, host: HostId, write: Transaction) -> Option<Transaction> {
         let next = self.placement.value.next_in(self.recovery_generation(), host)?;
         Some(write.put(Entry::Placement(self.vm, next)))
     }
 }
 
-/// The copy as it is when it leaves the set.
+/// Returns the replica's entry after it has left the set.
 fn mark_out_of_sync(replica: &Replica, needs_full_sync: bool, now_ms: u64) -> Replica {
     Replica {
         state: ReplicaState::OutOfSync,

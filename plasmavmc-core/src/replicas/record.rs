@@ -1,4 +1,4 @@
-//! How a VM gets a record of its copies, and how it goes back to plain disks.
+//! Creates the replica record of a VM, and removes it when the VM returns to unreplicated disks.
 //!
 //! Must never: remove the record while another host has files that it names.
 
@@ -11,8 +11,8 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 
-/// The first record of a VM on this host, and the id of its only copy. `live`: its QEMU runs; otherwise it is about to
-/// start. `None`: the VM is deleted, is not placed here, or has a record.
+/// The first record of a VM on this host, and the id of its only replica. `live`: its QEMU is running; otherwise it is
+/// about to start. `None`: the VM is deleted, is not placed here, or has a record.
 pub fn create(
     view: &ClusterView,
     vm: VmId,
@@ -24,7 +24,7 @@ pub fn create(
     // The keeper would remove the record of a deleted VM again, and repeat both for as long as a start waits.
     known.record.as_ref().filter(|record| !record.value.is_deleted())?;
     let placement = known.placement.as_ref().filter(|at| at.value.host == me)?;
-    // With the status, so that it cannot arrive late, beside a QEMU of the next attempt.
+    // Compares the status, so that the commit cannot arrive late, when the next attempt's QEMU is running.
     let write = Transaction::new()
         .expect_seen(Key::VmRecord(vm), known.record.as_ref())
         .expect_seen(Key::Status(vm), known.status.as_ref())
@@ -44,8 +44,8 @@ pub fn create(
     Some((id, write.create(Entry::Replicas(vm, replicas))))
 }
 
-/// Removes the record of a VM that is to have one copy, once no other host has files. The owner's QEMU must have no
-/// replica any more.
+/// Removes the record of a VM that is no longer replicated, once no other host has files. The primary's QEMU must have
+/// no replica attached.
 pub fn remove(known: &ReplicaSet<'_>) -> Option<Transaction> {
     let blocks_removal = |(host, replica): (&HostId, &Replica)| match *host == known.primary() {
         true => replica.state != ReplicaState::InSync,
@@ -63,8 +63,8 @@ pub fn remove(known: &ReplicaSet<'_>) -> Option<Transaction> {
     Some(write.delete(Key::Replicas(known.vm)))
 }
 
-/// The owner is about to replace its files while the VM is off. All other copies leave the set, and are compared at the
-/// next start. `None`: the owner's copy is not in the set, or the end of its QEMU is not recorded yet.
+/// Prepares for the primary to replace its files while the VM is off. All other replicas leave the set and get a full
+/// resync at the next start. `None`: the primary's replica is not in the set, or its QEMU's exit is not recorded yet.
 pub fn prepare_disk_replacement(known: &ReplicaSet<'_>, write: Transaction, now_ms: u64) -> Option<Transaction> {
     let own = known
         .replica(known.primary())
@@ -96,7 +96,7 @@ pub fn needs_keeper(vm: &VmView, host: HostId) -> bool {
     }
 }
 
-/// Whether another host can have a copy of these disks.
+/// Whether these disks can be replicated to another host.
 pub fn can_replicate(view: &ClusterView, spec: &VmSpec) -> bool {
     spec.can_be_replicated() && shared_pool(view, spec).is_none()
 }
@@ -130,7 +130,7 @@ pub fn have_same_files(old: &VmSpec, new: &VmSpec) -> bool {
     old.writable_disks().all(is_kept) && old.writable_disks().count() == new.writable_disks().count()
 }
 
-/// A disk that is to become larger than the running QEMU has it.
+/// A disk whose desired size exceeds its size in the running QEMU.
 pub fn disk_to_grow<'a>(runs: &VmSpec, desired: &'a VmSpec) -> Option<&'a Disk> {
     let is_larger = |disk: &&Disk| {
         let mut running = runs.writable_disks();
@@ -139,7 +139,7 @@ pub fn disk_to_grow<'a>(runs: &VmSpec, desired: &'a VmSpec) -> Option<&'a Disk> 
     desired.writable_disks().find(is_larger)
 }
 
-/// Why the disks of a VM cannot change to those of this specification now: both copies would have to change at once.
+/// Why the VM's disks cannot change to this specification now: both replicas would have to change at once.
 pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
     let known = view.vms.get(&vm)?;
     let old = known.record.as_ref()?.value.spec();

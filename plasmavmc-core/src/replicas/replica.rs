@@ -1,10 +1,10 @@
-//! What a host does with its files of a VM: which exports are open, and which files are made, put aside or deleted.
+//! Manages a host's replica of a VM: which exports are open, and which files are created, quarantined or deleted.
 //!
-//! Every host with a copy calls this first, the owner too. The owner calls [`super::primary::step`] only when nothing is
-//! left to do here.
+//! Every host with a replica calls this first, including the primary, which calls [`super::primary::step`] only when
+//! nothing is left to do here.
 //!
-//! Must never: open an export while an older one of the same files is open; touch the files of a disk that was restored
-//! or replaced before the record says that they do not count.
+//! Must never: open an export while an older one of the same files is open; touch the files on a restored or replaced
+//! disk before the record has invalidated them.
 
 use std::collections::BTreeSet;
 
@@ -30,12 +30,12 @@ impl PoolDiskState {
     }
 }
 
-/// Whether the record says something about the content of this copy that a restored disk would not have.
+/// Whether the record relies on content of this replica that a restored disk would not have.
 pub fn is_trusted(replica: &Replica) -> bool {
     !(replica.state == ReplicaState::Syncing && replica.needs_full_sync)
 }
 
-/// What a host sees.
+/// The input of a replica host's decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaInput<'a> {
     pub set: &'a ReplicaSet<'a>,
@@ -45,7 +45,7 @@ pub struct ReplicaInput<'a> {
     pub has_qemu: bool,
     /// The numbers of the exports that are open.
     pub exports: &'a BTreeSet<ReplicaEpoch>,
-    /// The id of the copy whose files are in place.
+    /// The id of the replica whose files are on disk.
     pub files: Option<ReplicaEpoch>,
     /// The hosts from which heartbeats have arrived since this host last read the record from the store.
     pub live_hosts: &'a BTreeSet<HostId>,
@@ -58,16 +58,16 @@ pub enum ReplicaAction {
     WaitForQemu,
     /// End the export with this number, and wait until nothing writes to the files any more.
     KillExport(ReplicaEpoch),
-    /// Rename the files that are in place, so that nothing overwrites them.
+    /// Rename the existing files, so that nothing overwrites them.
     Quarantine,
-    /// Create the files of this copy.
+    /// Create the files of this replica.
     Create(ReplicaEpoch),
     Delete,
-    /// Open the export with this number. Its name also has the id of the copy and the boot.
+    /// Open the export with this number. Its name also contains the replica id and the boot id.
     Export(ReplicaEpoch),
 }
 
-/// The next action of a host with its files; `None`: all is as it should be.
+/// The next action on the local replica, or `None` if none is needed.
 pub fn step(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let set = input.set;
     let local = set.replica(input.host);
@@ -111,7 +111,7 @@ fn is_exported(input: &ReplicaInput<'_>, local: &Replica) -> bool {
     is_reached && !local.is_surplus && !input.set.is_deleted()
 }
 
-/// After a clean end everything was flushed, so a reboot has lost nothing.
+/// A clean shutdown flushes everything, so a later reboot loses nothing.
 fn was_clean_before_reboot(input: &ReplicaInput<'_>, local: &Replica) -> bool {
     let replicas = &input.set.replicas.value;
     let is_clean = replicas.clean && !replicas.live && !input.set.is_deleted();
@@ -134,15 +134,15 @@ fn commit(input: &ReplicaInput<'_>, next: ReplicaRecord) -> ReplicaAction {
     ReplicaAction::Commit(Box::new(input.set.expect_sessions(write, [input.host])))
 }
 
-/// Takes the copy of this host out of the record.
+/// Removes this host's replica from the record.
 fn remove(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let mut next = input.set.next_record()?;
     next.replicas.remove(&input.host);
     Some(commit(input, next))
 }
 
-/// Deletes a copy that is not needed: files first, so that the record names them as long as they exist. A surplus copy
-/// may have become the last one since it was given up, so its host looks again.
+/// Deletes an unneeded replica: files first, so that the record lists them as long as they exist. A surplus replica may
+/// have become the last one since it was dropped, so its host checks again.
 fn delete(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
     let set = input.set;
     if set.is_deleted() {
@@ -157,7 +157,7 @@ fn delete(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
             {
                 None
             }
-            // No other VM may take these over. But an older copy may be the last one that exists.
+            // No other VM may reuse these files, but a stale replica may be the last one that exists.
             ReplicaState::OutOfSync | ReplicaState::Diverged => Some(ReplicaAction::Quarantine),
             ReplicaState::Syncing => Some(ReplicaAction::Delete),
         };
@@ -174,7 +174,7 @@ fn delete(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
     }
 }
 
-/// Of a VM that is deleted without its disks, the best copy stays, and the placement says where. The commit declares the
+/// When a VM is deleted without its disks, the best replica stays, and the placement points to it. The commit marks the
 /// others unusable, so that their hosts delete them.
 fn keep_as_only_replica(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let set = input.set;
@@ -202,7 +202,7 @@ fn keep_as_only_replica(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     Some(ReplicaAction::Commit(Box::new(write)))
 }
 
-/// Opens the export of the copy.
+/// Opens the export of the replica.
 fn open_export(input: &ReplicaInput<'_>, local: &Replica, number: ReplicaEpoch) -> Option<ReplicaAction> {
     if input.exports.contains(&number) {
         return None;
@@ -211,7 +211,7 @@ fn open_export(input: &ReplicaInput<'_>, local: &Replica, number: ReplicaEpoch) 
         (true, _) => Some(ReplicaAction::Export(number)),
         // The files will come back, or the pool is not mounted.
         (false, ReplicaState::InSync) => None,
-        // The owner would copy only what the old files lacked.
+        // The primary would copy only what the old files lacked.
         (false, _) if !local.needs_full_sync => remove(input),
         (false, _) if input.files.is_some() => Some(ReplicaAction::Quarantine),
         (false, _) => Some(ReplicaAction::Create(local.id)),

@@ -1,4 +1,4 @@
-//! What people are told about the disks of a VM.
+//! Describes the replication state of a VM to users.
 
 use plasmavmc_types::{HostId, Replica, ReplicaState};
 
@@ -9,7 +9,7 @@ fn join(names: &[String]) -> String {
 }
 
 /// Whether the disks would survive the loss of a host, and what the VM waits for if it cannot run. `clock` formats the
-/// time since when an older copy lacks data.
+/// time at which a replica fell out of sync.
 pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
     let name = |host: HostId| set.view.host_name(host);
     let replicas = &set.replicas.value.replicas;
@@ -37,8 +37,7 @@ pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
             (true, false) => format!("waiting for {offline}"),
             (false, true) => format!("will start on {online} from a crash-consistent replica"),
             (false, false) => format!(
-                "waiting for {offline}; otherwise starts on {online} from a crash-consistent replica \
-                 in a few minutes"
+                "waiting for {offline}; otherwise starts on {online} from a crash-consistent replica in a few minutes"
             ),
         }
     };
@@ -47,15 +46,13 @@ pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
         .filter_map(|(host, replica)| describe_replica(&name(*host), replica, &clock));
     let is_alone = replicas.len() < set.desired_count();
     let alone = is_alone.then(|| {
-        "no other host has a replica: this requires an online host with the VM's pools and \
-             networks"
-            .to_owned()
+        "no other host has a replica: this requires an online host with the VM's pools and networks".to_owned()
     });
     let all: Vec<String> = [first].into_iter().chain(others).chain(alone).collect();
     all.join("; ")
 }
 
-/// `None`: it was named as one that has all data.
+/// `None`: it was already listed as in sync.
 fn describe_replica(host: &str, replica: &Replica, clock: &impl Fn(u64) -> String) -> Option<String> {
     match replica.state {
         ReplicaState::InSync => None,

@@ -14,8 +14,8 @@
 //! The timings of the cluster may change at any moment, so each heartbeat reads them once, for three things: the terms
 //! that it contains ([`crate::terms`]), the lease that follows from it, and how long its response is useful.
 //!
-//! Must never happen: a heartbeat that is sent twice; one that counts in another session; a lease that is calculated
-//! from anything but the sending time of a heartbeat that counted.
+//! Must never happen: a heartbeat that is sent twice; one that commits in another session; a lease that is calculated
+//! from anything but the send time of a committed heartbeat.
 
 mod opening;
 
@@ -179,9 +179,9 @@ pub struct HostSession {
     sequence: HeartbeatSequence,
     /// What its heartbeats have granted.
     granted: GrantedDeadlines,
-    /// The heartbeat interval under which the last heartbeat counted. A longer interval applies only once a heartbeat
-    /// has counted under it. Until then the host has the shorter lease, which must not run out between two heartbeats,
-    /// or because one is lost.
+    /// The interval under which the last heartbeat was committed. A longer interval applies only once a heartbeat was
+    /// committed under it. Until then the host has the shorter lease, which must not expire between two heartbeats, or
+    /// because one is lost.
     interval_ms: Option<u64>,
     /// No step begins before this time.
     due_ms: u64,
@@ -269,7 +269,7 @@ impl HostSession {
         }
     }
 
-    /// Handles a heartbeat that counted and has this revision.
+    /// Handles a heartbeat that was committed at this revision.
     pub fn on_committed(&mut self, revision: u64, now: &SessionInput) -> SessionStep {
         let Some(sent) = self.pending.take() else {
             return self.next(now);
@@ -376,7 +376,7 @@ impl HostSession {
     }
 }
 
-/// Until when leased VMs may execute if a heartbeat counts that was sent at this moment under these timings.
+/// The lease expiry that results if a heartbeat sent at this time under these timings is committed.
 fn until_ms(sent_ms: u64, timings: &Timings, is_punctual: bool) -> u64 {
     sent_ms
         + timings

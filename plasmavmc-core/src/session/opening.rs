@@ -32,7 +32,7 @@ use crate::terms::LeaseTerms;
 use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::visible::is_confirmed_stopped;
 
-/// What is stored about a host when it looks for its session.
+/// The stored state that a host reads before it opens its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSessionState {
     pub session: Option<Stored<Session>>,

@@ -10,7 +10,7 @@
 //! Disks are replaced in two steps, so that all of them change or none: their host prepares files beside them and
 //! commits [`replace`], then the files get their names. The VM does not start in between ([`start_blocker`]).
 //!
-//! Must never: give up the layer of a job that still runs; let a replica count as in sync with disks that were replaced.
+//! Must never: release the layer of a running job; treat a replica as in sync with disks that were replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,9 +30,9 @@ use crate::vms::visible::is_off;
 
 /// Every layer makes some reads slower.
 pub const MAX_SNAPSHOTS: usize = 16;
-/// The file that the guest writes is merged into a layer that nobody keeps once it has this size...
+/// The active layer is merged into an unreferenced layer below it once it has this size...
 const MIN_MERGE_BYTES: u64 = 256 << 20;
-/// ...and this part of the layer's size. Until then, some data is in both.
+/// ...and this fraction of that layer's size. Until then, some data is stored twice.
 const MERGE_SIZE_DIVISOR: u64 = 8;
 
 /// The tag of the layers that a job seals on the VM's host.
@@ -72,8 +72,8 @@ pub fn restorable_snapshots(points: &RestorePoints) -> impl Iterator<Item = &Sna
     points.snapshots.iter().chain(replaced)
 }
 
-/// The tags whose layers must not be merged away. A half-merged layer still has its tag, so a tag that was given up must
-/// never be kept again.
+/// The tags whose layers must not be merged away. A half-merged layer still has its tag, so a released tag must never
+/// be kept again.
 pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
     let points = restore_points(view, vm);
     let mut kept: BTreeSet<String> = restorable_snapshots(&points).flat_map(tags_of).collect();
@@ -87,7 +87,7 @@ pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
 /// One file of a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layer {
-    /// Empty for the file that the guest writes.
+    /// Empty for the active layer.
     pub tag: String,
     pub used_bytes: u64,
 }
@@ -96,12 +96,12 @@ pub struct Layer {
 pub enum CompactionStep {
     /// The layer with this index takes the data and the tag of the one above.
     Merge(usize),
-    /// Seal the file that the guest writes, so that it can be merged.
+    /// Seal the active layer, so that it can be merged.
     Seal,
 }
 
-/// What keeps a chain short. `layers` begin with the file that the guest writes, which is never merged itself: a crash
-/// between QEMU's switch to the layer below and the change of the file names would lose writes.
+/// The next step that shortens a backing chain. `layers` begin with the active layer, which is never merged itself: a
+/// crash between QEMU's pivot to the layer below and the renaming of the files would lose writes.
 pub fn next_compaction(layers: &[Layer], kept: &BTreeSet<String>) -> Option<CompactionStep> {
     let is_free = |layer: &Layer| !kept.contains(&layer.tag);
     if let Some(index) = layers.iter().skip(2).position(is_free) {
@@ -118,7 +118,7 @@ pub fn image_job_of(view: &ClusterView, vm: VmId) -> Option<&Operation> {
     open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
 }
 
-/// Whether a VM neither starts nor stops.
+/// Whether a VM is neither starting nor stopping.
 pub fn is_steady(view: &ClusterView, vm: VmId) -> bool {
     let runs = |state: &ObservedState| matches!(state, ObservedState::Running | ObservedState::Paused { .. });
     let is_steady = |vm: &VmView| is_off(vm) || vm.current_status().is_some_and(|status| runs(&status.value.state));
@@ -138,14 +138,14 @@ pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
     }
 }
 
-/// Whether it falls to this host to do what any one host could: it is the first that is in contact.
+/// Whether this is the first online host, which does the work that any single host could do.
 pub fn is_first_host(view: &ClusterView, host: HostId) -> bool {
     let mut hosts = view.hosts.iter();
     let first = hosts.find(|(_, host)| host.session.as_ref().is_some_and(|session| session.value.is_open()));
     first.is_some_and(|(first, _)| *first == host)
 }
 
-/// The VMs that this host has to start, each with the job that has switched it off and then died.
+/// The VMs that this host must restart, each with the job that stopped it and then died.
 pub fn vms_to_restart(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationId)> {
     let stopped = |(id, vm): (&VmId, &VmView)| Some((*id, vm.restore_points.as_ref()?.value.stopped_by?));
     let is_left = |(vm, job): &(VmId, OperationId)| {
@@ -154,8 +154,8 @@ pub fn vms_to_restart(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationI
     view.vms.iter().filter_map(stopped).filter(is_left).collect()
 }
 
-/// Adds to an operation what it means for [`RestorePoints::stopped_by`]. `job` is the one that orders it, if any. A stop or
-/// a start by anybody else overrules that job.
+/// Adds the update of [`RestorePoints::stopped_by`] to an operation's transaction. `job` is the requesting job, if any.
+/// A stop or start by anybody else overrides that job.
 pub fn track_stopped_by(
     view: &ClusterView,
     vm: VmId,
@@ -234,7 +234,7 @@ impl<'a> VmDisks<'a> {
         is_off(self.vm)
     }
 
-    /// Also while it is off only because of a job.
+    /// Also true while the VM is stopped only for a job.
     pub fn should_run(&self) -> bool {
         self.record.value.power() == DesiredPower::On || restore_points(self.view, self.id()).stopped_by.is_some()
     }
@@ -249,7 +249,7 @@ impl<'a> VmDisks<'a> {
         self.record.value.spec().disks.iter().filter(is_made).cloned().collect()
     }
 
-    /// Refuses while something else changes which files the disks consist of, or relies on them staying.
+    /// Fails while another operation changes the disks' files, or needs them unchanged.
     pub fn check_not_busy(&self) -> Result<(), Rejection> {
         let points = self.vm.restore_points.as_ref();
         let why = if self.vm.migration.is_some() || self.vm.is_arriving() {
@@ -271,8 +271,7 @@ impl<'a> VmDisks<'a> {
         self.check_not_busy()?;
         if let Some((other, _)) = disk_jobs(self.view, self.id()).find(|(_, other)| conflicts(work, other)) {
             let message = format!(
-                "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or \
-                 cancel it",
+                "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or cancel it",
                 other.task.verb(),
                 other.id
             );
@@ -298,8 +297,7 @@ impl<'a> VmDisks<'a> {
             }
             DiskTask::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::NAME => {
                 let message = format!(
-                    "the name {snapshot} is reserved for disks replaced by a restore or revert: \
-                     choose another name"
+                    "the name {snapshot} is reserved for disks replaced by a restore or revert: choose another name"
                 );
                 Err(failed_precondition("SNAPSHOT_EXISTS", message))
             }
@@ -319,8 +317,8 @@ impl<'a> VmDisks<'a> {
         write.expect_seen(Key::Placement(self.id()), self.vm.placement.as_ref())
     }
 
-    /// Commits that the files of this job replace the disks, and have these snapshots. `None`: something of the VM may
-    /// still run.
+    /// Commits the replacement of the disks by this job's files, which have these snapshots. `None`: a process of the
+    /// VM may still be running.
     pub fn replace(&self, job: OperationId, snapshots: Vec<Snapshot>, now_ms: u64) -> Option<Transaction> {
         let write = self.edit(|points| {
             points.replacing = Some(job);
@@ -362,7 +360,8 @@ pub fn edit(view: &ClusterView, id: VmId, change: impl FnOnce(&mut RestorePoints
     Some(write.put(Entry::Snapshots(id, points)))
 }
 
-/// Stores what a host has found: whether it has the snapshots of these jobs, and why it cannot merge. `None`: nothing is new.
+/// Stores a host's report: whether it has the snapshots of these jobs, and why it cannot merge. `None`: nothing has
+/// changed.
 pub fn report(
     view: &ClusterView,
     vm: VmId,
@@ -384,7 +383,7 @@ pub fn report(
     (next != restore_points(view, vm)).then(|| edit(view, vm, |points| *points = next))?
 }
 
-/// What people have to know about snapshots, by subject.
+/// The snapshot problems to alert on, by subject.
 pub fn problems(view: &ClusterView) -> BySubject<Problem> {
     let mut found = BySubject::new();
     let mut add = |subject, text| {
@@ -415,9 +414,8 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 continue;
             };
             let text = format!(
-                "snapshot {} of VM {name} is missing on host {}, and can be used only on the \
-                 hosts that have it. Its last replica is kept, even on a drained host, until you \
-                 delete the snapshot",
+                "snapshot {} of VM {name} is missing on host {}, and can be used only on the hosts that have it. Its \
+                 last replica is kept, even on a drained host, until you delete the snapshot",
                 snapshot.name,
                 view.host_name(*lacking)
             );
@@ -434,7 +432,7 @@ pub fn replaced_disks(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<
         .filter(|_| name.as_str() == ReplacedDisks::NAME)
 }
 
-/// Gives up the replaced disks of one VM of this host whose time is over.
+/// Releases the expired replaced disks of one VM on this host.
 pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
     let is_expired = |vm: &VmView| {
         let replaced = vm
@@ -457,8 +455,7 @@ pub fn retained_space_reason(view: &ClusterView, vm: VmId, index: usize) -> Opti
         > 1
     {
         return Some(format!(
-            "snapshot {} still uses its data: the space is freed when that snapshot is deleted, \
-             within a day",
+            "snapshot {} still uses its data: the space is freed when that snapshot is deleted, within a day",
             ReplacedDisks::NAME
         ));
     }
@@ -466,7 +463,7 @@ pub fn retained_space_reason(view: &ClusterView, vm: VmId, index: usize) -> Opti
         .then(|| "it was the newest snapshot, so its space is freed only when the VM runs again".to_owned())
 }
 
-/// A snapshot, with its place among those of its VM.
+/// A snapshot and its index in the VM's list.
 pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Snapshot), Rejection> {
     let mut snapshots = restore_points(view, vm).snapshots.into_iter().enumerate();
     snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {

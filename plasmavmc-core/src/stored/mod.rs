@@ -40,13 +40,13 @@ stored! {
     VmRecord(VmId) = VmRecord, "/vms/", "/record", in vms.record;
     Placement(VmId) = Placement, "/vms/", "/placement", in vms.placement;
     Status(VmId) = VmStatus, "/vms/", "/status", in vms.status;
-    /// Which hosts have a copy of the VM's disks, and which copies are in sync.
+    /// Which hosts have a replica of the VM's disks, and which replicas are in sync.
     Replicas(VmId) = ReplicaRecord, "/vms/", "/copies", in vms.replicas;
-    /// The running VM is on its way to another host.
+    /// A live migration in progress.
     Migration(VmId) = Migration, "/vms/", "/migration", in vms.migration;
     /// The snapshots and the last backups of the VM.
     Snapshots(VmId) = RestorePoints, "/vms/", "/points", in vms.restore_points;
-    /// Shows whether a pool with copies was restored from a backup.
+    /// Shows whether a pool with replicas was restored from a backup.
     PoolStamps(HostId) = PoolStamps, "/pool-stamps/", "", in pool_stamps;
     /// The VM that has this name.
     Name(VmName) = VmId, "/names/", "", in names;
@@ -55,7 +55,7 @@ stored! {
     Network(ShortName) = Network, "/networks/", "", in networks;
     /// The VM that has this address of a private network.
     Address(NetworkAddress) = VmId, "/addresses/", "", in addresses;
-    /// The VM that has this port of all hosts.
+    /// The VM that this port is forwarded to on all hosts.
     ExposedPort(NonZeroU16) = VmId, "/exposed-ports/", "", in exposed_ports;
     Image(ImageName) = Image, "/images/", "", in images;
     /// An image whose files the hosts remove.
@@ -69,7 +69,7 @@ stored! {
     Operation(OperationId) = Operation, "/ops/", "", in operations;
     Decision(DecisionId) = Decision, "/decisions/", "", in decisions;
     Token(TokenId) = JoinTokenRecord, "/tokens/", "", in tokens;
-    /// Who may call from elsewhere.
+    /// A remote user of the API.
     User(UserName) = User, "/users/", "", in users;
     /// Who did what.
     Audit(DecisionId) = AuditRecord, "/audit/", "", in audit;

@@ -4,7 +4,7 @@
 macro_rules! stored {
     ($( $(#[$doc:meta])* $kind:ident($id:ty) = $value:ty, $before:literal, $after:literal,
         in $map:ident $(. $part:ident)?; )*) => {
-        /// A key of the store, by what it is about.
+        /// A typed key of the store.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Key {
             $( $(#[$doc])* $kind($id), )*

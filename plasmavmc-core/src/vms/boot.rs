@@ -17,7 +17,7 @@ pub fn sort_key(record: &VmRecord) -> (u8, u64, VmId) {
     (u8::MAX - record.spec().priority, record.created_at_ms(), record.id())
 }
 
-/// The unmet dependencies of this VM, for people; `None`: it may start.
+/// A message with the VM's unmet dependencies; `None`: it may start.
 pub fn unmet_dependencies(view: &ClusterView, vm: VmId, now_ms: u64) -> Option<String> {
     let vm_view = view.vms.get(&vm)?;
     let record = &vm_view.record.as_ref()?.value;

@@ -13,7 +13,7 @@ pub const NO_DISKS: &str = "no-disks";
 pub const NO_SPACE: &str = "no-room";
 /// Some changes to the specification take effect at the next start.
 pub const RESTART_REQUIRED: &str = "next-start";
-/// What its text begins with, before the fields.
+/// The start of the condition's text, before the field names.
 pub const RESTART_REQUIRED_PREFIX: &str = "restart to apply: ";
 /// The guest has not released devices that are to be removed. They stay until the next start.
 pub const NOT_REMOVED: &str = "not-removed";
@@ -27,7 +27,7 @@ pub(crate) const REBOOTING: &str = "rebooting";
 pub(crate) const POWERING_OFF: &str = "going-down";
 /// QEMU's process exists, but does not respond.
 pub const MONITOR_UNRESPONSIVE: &str = "monitor-silent";
-/// A process of the VM runs that the server could not take over.
+/// The VM has a running process that the server could not adopt.
 pub const NOT_ADOPTED: &str = "left-alone";
 
 const MAX_TEXT_BYTES: usize = 1024;
@@ -53,7 +53,7 @@ pub fn no_space_reason(status: &VmStatus) -> Option<&str> {
     Some(&found.text)
 }
 
-/// Whether the condition belongs to an order that is in progress.
+/// Whether the condition belongs to a restart or reboot in progress.
 pub(crate) fn is_operation_marker(condition: &Condition) -> bool {
     [RESTARTING, REBOOTING, POWERING_OFF].contains(&condition.name.as_str())
 }

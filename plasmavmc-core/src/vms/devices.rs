@@ -19,7 +19,7 @@ pub enum DeviceChange {
     /// Another disc in this CD-ROM drive, or none.
     ChangeDisc(ShortName),
     LimitNic(ShortName),
-    /// Other ports at which the VM accepts connections, for all its cards.
+    /// Change the allowed inbound ports of all the VM's NICs.
     AllowPorts,
 }
 
@@ -212,7 +212,8 @@ impl SpecDiff {
             ("watchdog", *watchdog != running.watchdog),
             ("cloud_init", *cloud_init != running.cloud_init),
             ("tpm", *tpm != running.tpm),
-            // Replicas can leave any QEMU, but join only one that was started for it.
+            // Replicas can be detached from any QEMU, but attached only to one that was started with replication
+            // support.
             ("replicas", *replicas > running.replicas && !running.can_be_replicated()),
         ];
         let names = is_new.into_iter().filter(|(_, is_new)| *is_new);

@@ -73,8 +73,8 @@ fn required_files(spec: &VmSpec) -> impl Iterator<Item = RequiredFile<'_>> {
     }))
 }
 
-/// What another host has to open in the same place as the VM's host. If the disks are replicated, it has its own copies
-/// of them, and of the cluster's images.
+/// The files that another host must find at the same location as the VM's host. With replication, it has its own
+/// replicas of the disks and copies of the cluster's images.
 pub fn unreplicated_files(spec: &VmSpec, is_replicated: bool) -> impl Iterator<Item = RequiredFile<'_>> {
     let disk = |name: &str| spec.writable_disks().find(|disk| disk.name.as_str() == name);
     let is_copied = move |opened: &RequiredFile<'_>| match opened.role {
@@ -102,7 +102,7 @@ impl RequiredFile<'_> {
         }
     }
 
-    /// Whether this is a file that hosts report only after a VM has named it.
+    /// Whether hosts report this file only once a VM refers to it.
     pub fn is_probed(&self) -> bool {
         matches!(self.location, FileLocation::HostPath(_))
     }

@@ -18,8 +18,8 @@
 //! ```
 //! A graceful stop of a running VM may need its guest agent. The host checks that when it begins the stop.
 //!
-//! Must never: let one VM have an unlimited number of open operations; let two orders for one VM interfere with each
-//! other. Only a forced stop or delete may overtake what is in progress.
+//! Must never: let one VM have an unlimited number of open operations; let two operations on one VM interfere with each
+//! other. Only a forced stop or delete may preempt one in progress.
 
 use plasmavmc_types::{
     DesiredPower, Operation, OperationError, OperationId, OperationKind, OperationState, Task, VmId, VmName, VmRecord,
@@ -81,7 +81,7 @@ pub struct Rejection {
     pub message: String,
     /// The operation that is in progress instead.
     pub operation: Option<OperationId>,
-    /// The names from which a client words its remedy: `vm`, `host`.
+    /// The names that a client needs to suggest a remedy: `vm`, `host`.
     pub details: Vec<(&'static str, String)>,
 }
 
@@ -163,7 +163,7 @@ fn admit_with(
             return Err(rejection(Code::FailedPrecondition, reason, message).with("vm", name));
         }
         AdmissionVerdict::AlreadyDone(step) => (OperationState::Done, step.to_owned()),
-        // Its hosts follow the record of the migration. None of them takes the operation first.
+        // The hosts act on the migration record. Neither claims the operation first.
         AdmissionVerdict::Allowed if kind == OperationKind::Migrate => (OperationState::Running, String::new()),
         AdmissionVerdict::Allowed => (OperationState::Pending, String::new()),
         AdmissionVerdict::AlreadyInProgress => (OperationState::Pending, visible.reason.clone()),
@@ -281,8 +281,7 @@ fn check_conflicts(
     };
     let (word, id) = (other.task.verb(), other.id);
     let message = format!(
-        "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, \
-         or force-stop the VM"
+        "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, or force-stop the VM"
     );
     Err(Rejection {
         operation: Some(id),
@@ -309,7 +308,7 @@ fn next_record(
 ) -> Result<Option<VmRecord>, Rejection> {
     let next = match kind {
         OperationKind::Delete => record.delete(),
-        // Also if it is wanted on already: a failed VM is tried again only with a new generation.
+        // Even if the desired power is already on: a failed VM is retried only with a new generation.
         OperationKind::Start if verdict == AdmissionVerdict::Allowed || record.power() == DesiredPower::Off => {
             record.with_power(DesiredPower::On)
         }

@@ -1,4 +1,4 @@
-//! How a host learns that a VM is ready for those that depend on it, and what people are told until then.
+//! Readiness of a VM for its dependents: how a host probes it, and the message shown until it is ready.
 
 use core::net::IpAddr;
 use std::num::NonZeroU16;
@@ -80,7 +80,7 @@ fn accepts(spec: &VmSpec, port: NonZeroU16) -> bool {
     allowed.is_none_or(|allowed| allowed.contains(port.get())) || exposed.any(|exposed| exposed.guest_port == port)
 }
 
-/// What a running VM lacks until it is ready.
+/// Why a running VM is not ready yet.
 pub fn not_ready_reason(view: &ClusterView, vm: VmId, when: &ReadyCondition) -> String {
     let name = view.vm_name(vm);
     let port = match when {
@@ -93,10 +93,7 @@ pub fn not_ready_reason(view: &ClusterView, vm: VmId, when: &ReadyCondition) -> 
         Err(GuestRouteError::PortNotAllowed) => "which is not an allowed port of this VM".to_owned(),
         Err(GuestRouteError::NoAddress) => "whose guest agent has not reported an address yet".to_owned(),
         Err(GuestRouteError::SharedNic(host)) => {
-            format!(
-                "which {host} cannot reach, because the VM shares the network card of that host \
-                 ({instead})"
-            )
+            format!("which {host} cannot reach, because the VM shares the network card of that host ({instead})")
         }
         Err(GuestRouteError::NoReachableNic) => {
             format!("which has no network card that its host can reach ({instead})")

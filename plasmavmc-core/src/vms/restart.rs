@@ -1,4 +1,4 @@
-//! What happens after QEMU has crashed: restart here after a growing pause, within a budget, then give up.
+//! The restart policy after a QEMU crash: restart on the same host with exponential backoff, up to a limit.
 //!
 //! The crashes are stored in the status, so a restarted server continues the count. A guest that powers itself off has
 //! not crashed and is not handled here.

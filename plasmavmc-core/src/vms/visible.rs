@@ -95,7 +95,7 @@ pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Visib
     let (state, reason) = match visible_host.state {
         HostState::Alive => (state, reason),
         _ if is_host_removed(view, vm) => (unplaced_state(vm), waiting_reason(view, id, vm)),
-        // Nothing of it can run anywhere, whatever happened to the host.
+        // It has no process anywhere, whatever happened to the host.
         _ if is_confirmed_stopped(vm) => (state, reason),
         _ => (VmState::Unknown, unknown_reason(view, vm, &host_name, &visible_host)),
     };
@@ -205,7 +205,7 @@ pub fn is_confirmed_stopped(vm: &VmView) -> bool {
     has_stopped && status.value.process.is_none()
 }
 
-/// Whether the VM is wanted off, and no process of it is left.
+/// Whether the VM's desired power is off, and it has no process left.
 pub fn is_off(vm: &VmView) -> bool {
     let should_run = vm
         .record

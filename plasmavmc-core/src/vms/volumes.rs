@@ -1,6 +1,6 @@
-//! Which VM has a volume. The files in the pools say which volumes exist; this says which of them somebody still needs.
+//! Volume ownership. The files in the pools say which volumes exist; this says which are still needed.
 //!
-//! Must never: give up a volume that a VM names, or that was promised to one.
+//! Must never: release a volume that a VM refers to, or that is reserved for one.
 
 use std::collections::BTreeSet;
 

@@ -69,7 +69,7 @@ impl ImageManager {
         }
     }
 
-    /// Returns when other images are unused than these.
+    /// Returns when the set of unused images differs from this one.
     async fn wait_for_unused_change(&self, known: &BTreeSet<ShortName>) {
         let mut revision = self.0.cache.revision();
         while self.unused() == *known {

@@ -31,7 +31,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 256 << 10;
 /// The names of all images begin with this: see [`ImageDigest::volume`].
 const IMAGE_PREFIX: &str = plasmavmc_types::ImageDigest::VOLUME_PREFIX;
-/// How many pieces may be on their way.
+/// Maximum number of chunks in flight.
 const QUEUE_CAPACITY: usize = 8;
 
 /// Why a VM has to wait for an image.
@@ -54,8 +54,7 @@ pub enum ImageCopyError {
         progress: Progress,
     },
     #[error(
-        "{image} is not available from any reachable host: {why}. Start the host that has the \
-         image, or pull it again"
+        "{image} is not available from any reachable host: {why}. Start the host that has the image, or pull it again"
     )]
     Unavailable { image: String, why: String },
     #[error("{0}")]
@@ -81,8 +80,8 @@ pub(super) struct ImageTransferState {
 }
 
 impl ImageManager {
-    /// Sees that the file of an image is in a pool. If it is not, it is copied from another host. The caller may drop
-    /// this future and ask again; the copy goes on.
+    /// Ensures that the file of an image is in a pool, copying it from another host if needed. The caller may drop this
+    /// future and call again; the copy continues.
     pub async fn ensure(&self, pool: &PoolName, volume: &ShortName) -> Result<(), ImageCopyError> {
         let Some(directory) = self.0.pools.directory(pool) else {
             // The caller reports this with the field's name.
@@ -269,8 +268,7 @@ async fn write(
         if file_bytes > available_bytes {
             let (needed, room) = (file_bytes >> 20, available_bytes >> 20);
             return Err(format!(
-                "the image requires {needed} MiB, but only {room} MiB are available: free some \
-                 space first"
+                "the image requires {needed} MiB, but only {room} MiB are available: free some space first"
             ));
         }
         hash.update(&data);

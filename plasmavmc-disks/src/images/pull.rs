@@ -45,7 +45,7 @@ pub struct ImagePull {
     pub source: PullSource,
     pub format: SourceFormat,
     pub user: Option<UserName>,
-    /// Whether an image of this name gives way that came from somewhere else.
+    /// Whether to replace an image of this name that has a different source.
     pub replaces: bool,
 }
 
@@ -63,8 +63,8 @@ impl ImagePull {
         }
     }
 
-    /// Refuses to replace an image unasked. The same content is no replacement: a client may repeat its call. From the
-    /// same address, it is a newer version.
+    /// Refuses to replace an image unless requested. Identical content is allowed, because a client may retry. So is
+    /// the same URL: it is a newer version.
     fn check_may_replace(&self, view: &ClusterView, digest: ImageDigest) -> Result<(), PullError> {
         let is_newer = |existing: &Image| matches!(&self.source, PullSource::Url(from) if from.url == existing.source);
         let is_replaceable = |existing: &Image| self.replaces || existing.digest == digest || is_newer(existing);
@@ -128,10 +128,7 @@ pub enum PullError {
     NoPool(PoolName),
     #[error(transparent)]
     Pool(#[from] PoolError),
-    #[error(
-        "image {0} is already being pulled or created: wait for that operation to finish, or \
-         cancel it"
-    )]
+    #[error("image {0} is already being pulled or created: wait for that operation to finish, or cancel it")]
     InProgress(ImageName),
     #[error("a different image named {0} already exists: choose another name, or replace the image")]
     NameTaken(ImageName),
@@ -301,7 +298,7 @@ impl ImageManager {
         })
     }
 
-    /// Carries out the operation that was stored for a pull.
+    /// Runs the stored operation of a pull.
     pub async fn run(self, running: RunningOperation, pull: ImagePull) {
         let work = self.pull(&running, &pull).map_err(|error| error.to_operation_error());
         // The record of the operation has the outcome.
@@ -362,7 +359,7 @@ impl ImageManager {
         let lock = DownloadLock::acquire(self, &pull.image).await;
         let (directory, available_bytes) = self.available_space(&pull.pool).await?;
         let path = directory.join(self.partial_name(pull.image.as_str()));
-        // An earlier download may have left a part, which takes no more room.
+        // An earlier download may have left a partial file, whose space is already allocated.
         let part = tokio::fs::metadata(&path).await;
         let max_bytes = available_bytes + part.map_or(0, |part| part.len());
         tokio::select! {
@@ -377,7 +374,7 @@ impl ImageManager {
         }
     }
 
-    /// Returns when the guests need the space of a pool that is left.
+    /// Returns when the pool has only the space left that is reserved for guests.
     async fn wait_until_full(&self, pool: &PoolName) -> PullError {
         loop {
             sleep(SPACE_CHECK_INTERVAL).await;
@@ -392,7 +389,7 @@ impl ImageManager {
         let no_pool = || PullError::NoPool(pool.clone());
         let location = self.0.pools.location(pool).ok_or_else(no_pool)?;
         let space = self.0.storage.space(&location).await?.ok_or_else(no_pool)?;
-        // Without its file system, the directory is an empty one on another disk.
+        // If the pool is not mounted, its directory is an empty one on another disk.
         let (pools, name) = (Arc::clone(&self.0.pools), pool.clone());
         let settles = tokio::task::spawn_blocking(move || pools.ensure_id(&name));
         tokio::select! {

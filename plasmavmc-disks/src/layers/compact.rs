@@ -1,7 +1,7 @@
 //! Keeps the chains of layers short, and finishes what an earlier server has left: a frozen guest, half of a seal, a
 //! replacement.
 //!
-//! Must never: make anybody wait. A merge ends as soon as something else wants the VM.
+//! Must never: block other work. A merge is cancelled as soon as something else needs the VM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What this host is to the disks of a VM.
+/// This host's role for the disks of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DiskRole {
     Running,
@@ -41,7 +41,7 @@ enum DiskRole {
     Replica,
 }
 
-/// What a look at the layers of a VM was based on.
+/// The inputs of the last check of a VM's layers.
 type CompactionInputs = (DiskRole, BTreeSet<String>);
 
 impl DiskManager {
@@ -104,7 +104,7 @@ impl DiskManager {
         Some(vm)
     }
 
-    /// One VM after the other, because a merge takes what the storage can give.
+    /// One VM at a time, because a merge saturates the storage.
     async fn compaction_loop(&self) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -233,7 +233,7 @@ impl DiskManager {
         self.recover_chains(&machine).await
     }
 
-    /// Ends what an earlier server has begun with the layers of a VM. The caller has the turn.
+    /// Cleans up layer changes that an earlier server process left unfinished. The caller holds the VM's lock.
     pub(super) async fn recover_chains(&self, machine: &Machine) -> Result<(), DisksError> {
         let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
         let paths = VmPaths::resolve(&self.context, machine.key().vm, &spec).await?;
@@ -282,7 +282,7 @@ impl ChainCompactor<'_> {
             let mut layers = Vec::new();
             for file in &all {
                 let (tag, metadata) = (layer_tag(file).to_owned(), file.path.metadata()?);
-                // Replaced disks have it, too.
+                // A layer with another hard link also belongs to replaced disks.
                 kept.extend((metadata.nlink() > 1).then(|| tag.clone()));
                 let used_bytes = metadata.blocks() * 512;
                 layers.push(snapshots::Layer { tag, used_bytes });

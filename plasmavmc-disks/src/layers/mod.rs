@@ -7,7 +7,7 @@
 //!   compact   merges layers that nobody keeps, and finishes what a server has left
 //!   replicate  gives a new replica the sealed layers
 //! ```
-//! Must never: change the files of a VM without its turn, or on a view that may be old.
+//! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
 mod compact;
 mod replaced;
@@ -54,14 +54,10 @@ pub enum DisksError {
     Rejected(Rejection),
     #[error("the VM is starting, stopping or migrating: try again in a moment")]
     VmInTransition,
-    #[error(
-        "host {here} does not have this snapshot of disk {disk}: the snapshot list shows which \
-         hosts have it"
-    )]
+    #[error("host {here} does not have this snapshot of disk {disk}: the snapshot list shows which hosts have it")]
     NoLayer { here: String, disk: String },
     #[error(
-        "the disks from before the last restore or revert are on host {0}: migrate the VM to that \
-         host and try again"
+        "the disks from before the last restore or revert are on host {0}: migrate the VM to that host and try again"
     )]
     ReplacedElsewhere(String),
     #[error("pool {0} {1}")]
@@ -193,7 +189,7 @@ impl DiskManager {
         Ok(self.store.catch_up().await?)
     }
 
-    /// Commits what `decide` makes of the current data, if anything.
+    /// Commits the transaction that `decide` returns for the current view, if any.
     async fn change(
         &self,
         decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, DisksError> + Sync,

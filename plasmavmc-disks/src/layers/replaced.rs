@@ -5,7 +5,7 @@
 //! ```
 //! After a revert, the older layers belong to the new disks as well. Nothing is merged into a layer with a second link.
 //!
-//! All functions here access a pool, so they may hang with its storage. Each can be repeated after a crash.
+//! All functions here access a pool, so they may block on unresponsive storage. Each can be repeated after a crash.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -22,7 +22,7 @@ pub fn directory(pool: &Path, vm: VmId, tag: &str) -> PathBuf {
     pool.join(format!(".{vm}{REPLACED}{tag}"))
 }
 
-/// Gives a prepared file its name, and keeps the one that has it in the directory `kept`.
+/// Renames a staged file into place, and preserves the file that it replaces in the directory `kept`.
 pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
     if name.try_exists()? {
         DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
@@ -38,7 +38,7 @@ pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
     layers::rename_volume(next, name, || fs::rename(next, name))
 }
 
-/// Prepares the files in `kept` as those of the job with this tag.
+/// Stages the files in `kept` for the job with this tag.
 pub fn stage(kept: &Path, tag: &str) -> io::Result<()> {
     for entry in fs::read_dir(kept)? {
         let entry = entry?;

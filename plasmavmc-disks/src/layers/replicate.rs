@@ -53,8 +53,7 @@ impl DiskManager {
         }
         let interrupted = || {
             DisksError::Peer(
-                "the source host needs the disks for another operation, or the destination host \
-             stopped reading"
+                "the source host needs the disks for another operation, or the destination host stopped reading"
                     .to_owned(),
             )
         };
@@ -78,7 +77,7 @@ impl DiskManager {
     }
 }
 
-/// Puts the layers of the VM's host below the new, empty files of a replica.
+/// Copies the primary's layers, and makes them the backing chain of a replica's new, empty files.
 pub async fn fetch(
     (tls, primary): (&Arc<ClientConfig>, &Address),
     qemu_img: &QemuImg,

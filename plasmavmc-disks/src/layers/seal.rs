@@ -28,7 +28,7 @@ use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, vm_spec};
 use crate::pools::replica_meta_dir;
 
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// The guest stands still for this long at most, waiting for a replica.
+/// The longest time that the guest is paused while waiting for a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The disks of a VM at one moment.
@@ -52,11 +52,11 @@ pub struct SealedDisk {
     layers: Vec<VolumeLayer>,
 }
 
-/// The replicas in the set, with the numbers of their exports.
+/// The in-sync replicas, with the epochs of their exports.
 type InSyncReplicas = Vec<(HostId, ReplicaEpoch, Address)>;
 
 impl DiskManager {
-    /// The job has to be open: only that keeps its layers.
+    /// The job must be unfinished: nothing else retains its layers.
     pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<SealedDisks, DisksError> {
         // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
         let is_adopted = |view: &ClusterView| {
@@ -65,7 +65,7 @@ impl DiskManager {
         };
         let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
         let disks = self.clone();
-        // It goes on if the caller gives up.
+        // Continues if the caller is cancelled.
         let seals = task::spawn(async move { disks.lock_and_seal(vm, job, with_replicas).await });
         seals.await.map_err(std::io::Error::from)?
     }
@@ -81,7 +81,7 @@ impl DiskManager {
 
     async fn lock_and_seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<SealedDisks, DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
-        // Hosts look after the layers of those VMs that have a record.
+        // Hosts maintain the layers only of VMs that have a snapshot record.
         let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.restore_points.is_none());
         self.change(|view| Ok(snapshots::edit(view, vm, |_| ()).filter(|_| is_first(view))))
             .await?;
@@ -153,7 +153,7 @@ impl DiskManager {
             let (volume, tag) = (paths.volume(&disk)?, snapshots::tag(job));
             seal_offline(&self.context.qemu_img, &disk.name, &volume, &tag).await?;
         }
-        // Copies are equal only after a clean end.
+        // Replicas are identical only after a clean shutdown.
         let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.in_sync_replicas(vm)).await;
         self.change(|view| Ok(snapshots::edit(view, vm, |points| points.sealing = None)))
             .await?;
@@ -229,7 +229,7 @@ impl DiskManager {
         let mut on_replicas = false;
         if let Some(halted) = halted {
             let are_sealed = switched.is_ok() && self.seal_replicas(vm, job, &replicas).await;
-            // One that has left the set before the guest was stopped lacks writes.
+            // A replica that fell out of sync before the guest was paused is missing writes.
             on_replicas = halted.resume().await? && are_sealed && self.in_sync_replicas(vm) == replicas;
         }
         switched?;
@@ -263,7 +263,8 @@ impl DiskManager {
         !replicas.is_empty() && join_all(asks).await.into_iter().all(|is_sealed| is_sealed)
     }
 
-    /// The disks of a replica on this host, with the monitors of their programs. `None`: no program has it open.
+    /// The layer chain of a replica's disk on this host, with the monitor of its storage daemon. `None`: no daemon has
+    /// it open.
     pub(super) async fn replica_chain(
         &self,
         vm: VmId,
@@ -282,7 +283,7 @@ impl DiskManager {
         Ok(Some(LayerChain { qmp, disk, volume }))
     }
 
-    /// For the VM's host, whose guest stands still.
+    /// Called by the primary while the guest is not executing.
     pub async fn seal_replica(&self, vm: VmId, job: OperationId) -> Result<(), DisksError> {
         let disks = self.clone();
         let seals = task::spawn(async move {
@@ -313,8 +314,8 @@ impl DiskManager {
         seals.await.map_err(std::io::Error::from)?
     }
 
-    /// Opens sealed disks. `since` gives the job from whose seal on the changes of a disk are wanted; the result says for
-    /// each disk whether this host still has that layer, or else reads everything.
+    /// Opens sealed disks. `since` gives the job whose seal is the base of an incremental read. The result says for
+    /// each disk whether this host still has that layer; if not, the whole disk is read.
     pub async fn read(
         &self,
         sealed: &SealedDisks,

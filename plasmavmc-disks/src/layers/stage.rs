@@ -28,7 +28,7 @@ use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, replaced, vm
 use crate::context::{StorageError, tpm_state_name};
 use crate::images::ImageCopyError;
 
-/// The name of the UEFI variables among the small files of a VM.
+/// The name of the UEFI variables among the firmware state files of a VM.
 pub const UEFI_VARS: &str = "uefi-vars";
 /// What the names of the files of its TPM begin with.
 const TPM_PREFIX: &str = "tpm-";
@@ -111,7 +111,7 @@ impl DiskManager {
         }
     }
 
-    /// Creates empty files for the disks that pass. They are about to get `data_bytes`, if that is known.
+    /// Creates empty files for the selected disks. `data_bytes` is how much will be written, if known.
     pub async fn stage(
         &self,
         (vm, spec): (VmId, &VmSpec),
@@ -155,7 +155,7 @@ impl DiskManager {
         })
     }
 
-    /// Prepares empty files on the layers of a snapshot. Returns the disks that the VM got after it.
+    /// Stages empty overlays on the layers of a snapshot. Returns the disks that were added after it.
     pub async fn stage_revert(
         &self,
         vm: VmId,
@@ -220,7 +220,7 @@ impl DiskManager {
         Ok(blocking_io(move || kept.iter().try_for_each(|kept| replaced::stage(kept, &tag))).await?)
     }
 
-    /// Gives the files of a committed replacement their names, if the VM has one and is placed here.
+    /// Renames the files of a committed replacement into place, if the VM has one and is placed here.
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
         self.catch_up().await?;
@@ -273,7 +273,7 @@ impl DiskManager {
                 let directory = place.directory.clone();
                 let mut staged = blocking_io(move || list_staged(&directory)).await?;
                 if !staged.is_empty() {
-                    // After the look: a job is stored before it creates a file.
+                    // After listing the files: a job is stored before it creates a file.
                     self.catch_up().await?;
                     let needed = self.cache().read(needed_tags);
                     staged.retain(|(_, tag)| !needed.contains(tag));

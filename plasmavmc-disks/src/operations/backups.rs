@@ -25,7 +25,7 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
         .cache
         .read(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
     job.step("taking a snapshot", 0);
-    // A plan may find a VM that has just been started. If it takes longer, the seal says so.
+    // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.
     let _ = timeout(
         STEADY_TIMEOUT,
         backend.wait_for(|view| snapshots::is_steady(view, vm).then_some(())),
@@ -131,7 +131,7 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: Stri
     messages.join("; ")
 }
 
-/// Runs at full speed while the guests of this host leave their disks alone.
+/// Throttled only while guests on this host use their disks.
 async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
     let disks = &job.disks;
     let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());

@@ -113,7 +113,7 @@ pub async fn request_as_admin(backend: &Backend, order: VmActionRequest) -> Resu
         .map(drop)
 }
 
-/// Begins what backup plans want, and removes what has expired.
+/// Starts the operations that are due in backup plans, and removes what has expired.
 pub async fn run_scheduler(backend: Backend) {
     let backend = &backend;
     let mut ticks = interval(TICK);
@@ -167,7 +167,7 @@ async fn start_due_job(backend: &Backend) -> Result<(), ApiError> {
     if is_due { backend.change(decide).await } else { Ok(()) }
 }
 
-/// Returns what the job has achieved, for people.
+/// Returns a summary of the result for users.
 async fn execute(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
     match task {
         Task::Disks { vm, name, work } => match work {
@@ -185,7 +185,7 @@ async fn execute(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
                 restore::restore_as_temporary_vm(job, (*vm, name), (target, backup)).await
             }
             DiskTask::Test { target } => restore::test_backup(job, *vm, target).await,
-            // The call that has their stream runs these.
+            // These are run by the RPC that owns their stream.
             DiskTask::Export | DiskTask::Import => Err(interrupted().into()),
         },
         Task::Repository { target, work } => repository::maintain(job, target, *work).await,

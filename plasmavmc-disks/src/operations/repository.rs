@@ -57,7 +57,7 @@ pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryTask) -
         .wait_done()
         .await
         .map_err(repository_error)?;
-    // Only a check that reads as much shows that the damage is gone which a check has found.
+    // A problem found by a check is cleared only by a check that is at least as thorough.
     let clear = |target: &mut BackupTarget| {
         if target.problem.starts_with(problem_prefix) {
             target.problem.clear();

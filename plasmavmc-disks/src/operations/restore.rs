@@ -1,4 +1,4 @@
-//! Brings the disks of a backup back: to its VM, to a new one, or to a temporary one without a network.
+//! Restores the disks of a backup: to its VM, to a new one, or to a temporary one without a network.
 //!
 //! Must never: stop a VM or touch its disks before the whole backup has been read and written.
 
@@ -27,10 +27,10 @@ use tokio::time::timeout;
 use super::{DiskJob, repository_error, request_as_admin, request_vm_action};
 use crate::layers::{DisksError, Staging};
 
-/// From a forced stop until the copies of the disks say that nothing runs.
+/// From a forced stop until the replica record shows that the VM is off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A guest without its network waits for that for some minutes, and may check its file systems.
+/// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
 async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(BackupWorker, BackupManifest), ApiError> {
@@ -62,7 +62,7 @@ async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError
     request_as_admin(backend, deletion).await
 }
 
-/// Writes the disks and the small files of a backup beside those of a VM.
+/// Stages the disks and the firmware state of a backup next to those of a VM.
 async fn stage(
     job: &DiskJob,
     (mut reader, saved): (BackupWorker, &BackupManifest),

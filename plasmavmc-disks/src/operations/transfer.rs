@@ -101,7 +101,7 @@ async fn receive(
             break;
         }
         if message.confirm {
-            // The client is about to stop the original, so what would refuse the VM at the end refuses it now.
+            // The client is about to stop the source VM, so run the final validation now as well.
             job.backend()
                 .cache
                 .read(|view| admit_import(view, voters, vm, &first))?;

@@ -67,8 +67,8 @@ impl Pools {
         Self { pools, expected_ids }
     }
 
-    /// Checks which pools are available. `shared` are the pools in which other hosts were seen, and `peer_ids` the ids that
-    /// other hosts report for their shared pools. Accesses the pools, so it may hang with their storage.
+    /// Checks which pools are available, given the pools in which other hosts were seen, and the IDs that they report
+    /// for their shared pools. May block on unresponsive storage.
     pub fn available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
         let mut present = AvailablePools::default();
         for (name, pool) in &self.pools {
@@ -327,7 +327,7 @@ pub fn replica_meta_name(vm: VmId) -> String {
     format!(".copy.{vm}")
 }
 
-/// The directory with the notes of this host's copy, and with the monitors of its programs.
+/// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons.
 pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
     Some(pools.directory(spec.own_pools().first()?)?.join(replica_meta_name(vm)))
 }

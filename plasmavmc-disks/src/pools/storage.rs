@@ -42,7 +42,7 @@ pub struct StorageLocation {
     pub name: String,
 }
 
-/// A place that does not answer.
+/// A storage location does not respond.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{name} has not responded since {}", humantime::format_rfc3339_seconds(*.since))]
 pub struct StorageUnresponsive {
@@ -88,14 +88,14 @@ impl StorageProbe {
 }
 
 impl StorageMonitor {
-    /// Waits until the storage of all these places has answered, or one of them has timed out.
+    /// Waits until all these locations have responded, or one of them has timed out.
     pub async fn check_responsive(&self, locations: &[StorageLocation]) -> Result<(), StorageUnresponsive> {
         try_join_all(locations.iter().map(|location| self.space(location)))
             .await
             .map(drop)
     }
 
-    /// The space of a place, if it exists.
+    /// The total and free space of a location, if it exists.
     pub async fn space(&self, location: &StorageLocation) -> Result<Option<FilesystemSpace>, StorageUnresponsive> {
         let mut probe = self.probe(&location.directory);
         let ended = probe
@@ -111,7 +111,7 @@ impl StorageMonitor {
         }
     }
 
-    /// Returns when one of these places no longer answers.
+    /// Returns when one of these locations stops responding.
     pub async fn wait_unresponsive(&self, locations: &[StorageLocation]) -> StorageUnresponsive {
         loop {
             if let Err(silence) = self.check_responsive(locations).await {
@@ -121,8 +121,8 @@ impl StorageMonitor {
         }
     }
 
-    /// Whether one of these places did not answer the last check, and has not answered since. Starts a new check if it
-    /// is time.
+    /// Whether one of these locations failed the last probe, and has not responded since. Starts a new probe if one is
+    /// due.
     pub fn is_unresponsive(&self, locations: &[StorageLocation]) -> bool {
         let is_silent = |location: &StorageLocation| {
             let known = self

@@ -1,4 +1,4 @@
-//! The files of this host's copy of a VM's disks, and the programs that write them for another host.
+//! The files of this host's replica of a VM's disks, and the storage daemons that write them for the primary.
 //!
 //! ```text
 //!   <pool>/<volume>.<vm id>        the same names as on the VM's host
@@ -35,7 +35,7 @@ use crate::pools::identity::{PoolError, replace_synced};
 use crate::pools::{replica_meta_name, storage};
 
 const ID_FILE: &str = "id";
-/// The id of files that are no whole copy of this host. No copy has it.
+/// The ID for files that are not a complete replica of this host. No replica has it.
 pub(super) const FOREIGN_ID: ReplicaEpoch = ReplicaEpoch::from_raw(0);
 /// A message has 1 MiB of them.
 const DIGESTS_PER_MESSAGE: usize = 32 * 1024;
@@ -46,7 +46,7 @@ struct ReplicaIdFile {
     copy: ReplicaEpoch,
 }
 
-/// Where the copy is, or would be.
+/// Where the replica is, or would be.
 #[derive(Debug, Clone)]
 pub(super) struct ReplicaFiles {
     deps: Arc<KeeperDeps>,
@@ -108,7 +108,7 @@ impl ReplicaFiles {
         run_blocking(move || work(&files)).await
     }
 
-    /// The id of the copy whose files are in place. `others` are the other hosts that have a copy.
+    /// The ID of the replica whose files are present. `others` are the other hosts that have a replica.
     pub async fn read_id(&self, others: Vec<HostId>) -> Result<Option<ReplicaEpoch>, KeeperError> {
         self.run_blocking(move |files| {
             let found = files.paths.iter().map(|path| path.try_exists());
@@ -128,7 +128,7 @@ impl ReplicaFiles {
         .await
     }
 
-    /// Notes that the files in place are this copy.
+    /// Records that the present files belong to this replica.
     pub async fn write_id(&self, replica_id: ReplicaEpoch) -> Result<(), KeeperError> {
         self.run_blocking(move |files| {
             fs::create_dir_all(&files.meta_dir)?;
@@ -147,14 +147,14 @@ impl ReplicaFiles {
         Ok(())
     }
 
-    /// From now on, the files are no copy.
+    /// From now on, the files are not a replica.
     pub async fn remove_id(&self) -> Result<(), KeeperError> {
         self.run_blocking(|files| Ok(ignore_not_found(fs::remove_dir_all(&files.meta_dir))?))
             .await
     }
 
-    /// Creates the files of a copy, empty. The images that the VM needs are brought here first: when it has to start
-    /// here, the host that has them may be dead.
+    /// Creates the empty files of a replica. The VM's images are fetched first: at a failover, the host that has them
+    /// may be dead.
     pub async fn create(&self, replica_id: ReplicaEpoch, request: &OpenExport) -> Result<(), KeeperError> {
         let context = &self.deps.context;
         loop {
@@ -250,7 +250,7 @@ impl ReplicaFiles {
         .await
     }
 
-    /// Fails if a pool would be nearly full once the files here have all that those of the VM's host have.
+    /// Fails if a pool would be nearly full once these files have grown to the size of the primary's.
     async fn check_space(&self, request: &OpenExport) -> Result<(), KeeperError> {
         let context = &self.deps.context;
         let taken = self.allocated_bytes().await?;
@@ -328,7 +328,7 @@ fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// The files of replicas in the pools of this host that a program has open: their VM, and the number of the export.
+/// The replica files in this host's pools that a storage daemon has open, with their VM and export epoch.
 pub(super) async fn exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch, PathBuf)>, KeeperError> {
     let opened = run_blocking(|| Ok(replicas::list_exports()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
@@ -372,7 +372,7 @@ pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
     }
 }
 
-/// Ends the programs of these VMs, and waits until nothing writes to their files any more.
+/// Stops the storage daemons of these VMs, and waits until nothing writes to their files.
 pub(super) async fn close_all(parts: &KeeperDeps, is_selected: impl Fn(VmId) -> bool) -> Result<(), KeeperError> {
     for (vm, _, path) in exports(parts).await? {
         if is_selected(vm) {

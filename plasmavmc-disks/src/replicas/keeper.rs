@@ -1,8 +1,8 @@
-//! The task that keeps this host's copy of one VM's disks. Each step looks at the record, the files and QEMU, lets
-//! [`plasmavmc_core::replicas`] decide, and carries out one action.
+//! The task that manages this host's replica of one VM's disks. Each step inspects the record, the files and QEMU, lets
+//! [`plasmavmc_core::replicas`] decide, and executes one action.
 //!
-//! Some actions wait until somebody asks for them: a start for the loop of the VMs, new files and an export for the VM's host.
-//! So a program that has died is never replaced behind the back of the QEMU that wrote to it.
+//! Some actions run only on request: a start for the VM manager, new files and an export for the primary. So a dead
+//! storage daemon is never replaced without the knowledge of the QEMU that wrote to it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use super::{KeeperDeps, KeeperError, KeeperRequest, KeeperShared, OpenExport, Qe
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// After so many failures in a row, people and those who wait are told.
+/// After this many consecutive failures, the problem is reported and pending requests fail.
 const REPORT_AFTER_FAILURES: u32 = 5;
 
 pub(super) struct Keeper {
@@ -45,7 +45,7 @@ pub(super) struct Keeper {
     primary: Option<PrimaryReplicator>,
     /// Whether the outcome of the last commit is known.
     is_commit_known: bool,
-    /// The epoch at which all copies were flushed after the guest had powered off.
+    /// The epoch at which all replicas were flushed after the guest had powered off.
     flushed_at: Option<ReplicaEpoch>,
 }
 
@@ -78,7 +78,7 @@ impl Keeper {
         }
     }
 
-    /// Keeps the copy until nobody can ask any more.
+    /// Runs until the request channel is closed.
     pub async fn run(mut self, mut requests: mpsc::Receiver<KeeperRequest>) {
         let mut failures = 0;
         loop {
@@ -151,7 +151,7 @@ impl Keeper {
         }
     }
 
-    /// Answers those who wait. A send fails only if they have given up.
+    /// Fails the pending requests. A send fails only if the caller has gone.
     fn reject_pending(&mut self, why: &str) {
         if let Some(answer) = self.pending_start.take() {
             let _ = answer.send(Err(why.to_owned()));
@@ -249,7 +249,7 @@ impl Keeper {
             Ok((replica, files)) => (replica, Some(files)),
             // The deletion of a VM does not wait for a pool that this host cannot use.
             Err(KeeperError::Pool(_) | KeeperError::SamePool(_)) if replica_set.is_deleted() => return Ok(found),
-            // These are the files of another host. A copy that is given up leaves the record without them.
+            // These files belong to another host. A dropped replica leaves the record without touching them.
             Err(KeeperError::SamePool(_))
                 if replica_set
                     .replica(self.deps.host)
@@ -270,7 +270,7 @@ impl Keeper {
         Ok(found)
     }
 
-    /// The open exports. One that is asked for counts as closed: it is opened anew, with the new key.
+    /// The open exports. One with a pending request counts as closed: it is reopened with the new key.
     async fn exports(&mut self) -> Result<BTreeSet<ReplicaEpoch>, KeeperError> {
         if self.exports.is_none() {
             let all = files::exports(&self.deps).await?.into_iter();
@@ -491,7 +491,8 @@ impl Keeper {
                 full,
             }) => {
                 running.clean_up_detached().await?;
-                // After the commit the copy is a mixture. That of a dead host has to stay usable, if older.
+                // After the commit the replica is inconsistent. The replica of a dead host must stay usable, even if
+                // stale.
                 if let Err(error) = ping(&self.deps, replica_set.view, to).await {
                     running.postpone_join(to, &replica_set.view.host_name(to), &error_chain(&error));
                     return Ok(true);

@@ -1,5 +1,5 @@
-//! Replicated disks. For each VM of which this host has a copy, one task, its *keeper*, decides with
-//! [`plasmavmc_core::replicas`] and carries out what follows.
+//! Replicated disks. For each VM with a replica on this host, one task, its *keeper*, decides with
+//! [`plasmavmc_core::replicas`] and executes the resulting actions.
 //!
 //! ```text
 //!   keeper   the task: the record, requests, and commits
@@ -8,10 +8,10 @@
 //!   resync   brings a replica up to date while the guest runs
 //!   stamps   notices a pool that was restored from a backup
 //! ```
-//! The loop of the VMs still claims, starts and ends QEMU. It asks the keeper before a start, and lets the guest execute
-//! only after the keeper has recorded which copies get its writes.
+//! The VM manager still claims, starts and stops QEMU. It asks the keeper before a start, and lets the guest run only
+//! after the keeper has recorded which replicas receive its writes.
 //!
-//! Must never: act before the loop of the VMs has said whether there is a QEMU.
+//! Must never: act before the VM manager has reported whether there is a QEMU.
 
 mod files;
 mod keeper;
@@ -54,7 +54,7 @@ use crate::pools::identity::PoolError;
 const QUEUE_CAPACITY: usize = 8;
 /// The view shows a commit within milliseconds.
 const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Before a start, a keeper may have to end the programs of the replica.
+/// Before a start, a keeper may have to stop the replica's storage daemons.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Why a step has failed. It is tried again.
@@ -78,10 +78,7 @@ enum KeeperError {
     Io(#[from] io::Error),
     #[error("this host is not connected to the cluster")]
     NoSession,
-    #[error(
-        "pool {0} is the same directory as on another host: declare it as shared, and do not \
-         replicate its disks"
-    )]
+    #[error("pool {0} is the same directory as on another host: declare it as shared, and do not replicate its disks")]
     SamePool(PoolName),
     #[error("pool {0} was restored from a backup or replaced: waiting for its replicas to be discarded")]
     Restored(PoolName),
@@ -123,7 +120,7 @@ impl KeeperDeps {
         self.context.kvm.vms.join(vm.to_string())
     }
 
-    /// The user and group that QEMU and the programs of replicas run as.
+    /// The user and group that QEMU and the storage daemons run as.
     fn user(&self) -> Option<(u32, u32)> {
         self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
     }
@@ -145,7 +142,7 @@ enum KeeperRequest {
     OpenExport(OpenExport),
 }
 
-/// The VM's host wants to write to the copy here.
+/// A request from the primary to write to this host's replica.
 struct OpenExport {
     export: ReplicaEpoch,
     compare: bool,
@@ -171,7 +168,7 @@ impl OpenExport {
 struct KeeperShared {
     wake: Notify,
     presence: Mutex<QemuPresence>,
-    /// Why the keeper does not get on, for people.
+    /// Why the keeper is stuck, for users.
     problem: Mutex<Option<String>>,
 }
 
@@ -211,7 +208,7 @@ impl Keepers {
             .spawn(task::boxed(self.deps.stop.clone().run_until_cancelled_owned(work)));
     }
 
-    /// Waits for the tasks, which end with the host agent. The programs of replicas keep running.
+    /// Waits for the tasks, which end with the host agent. Storage daemons keep running.
     pub async fn wait_stopped(&self) {
         self.tasks.close();
         self.tasks.wait().await;
@@ -227,7 +224,7 @@ impl Keepers {
         vms
     }
 
-    /// Ends the programs that an earlier server has left for VMs of which this host no longer has a copy.
+    /// Stops the storage daemons that an earlier server process left for VMs that no longer have a replica here.
     pub fn stop_orphaned_daemons(&self) {
         let keepers = self.clone();
         self.spawn(async move {
@@ -238,8 +235,8 @@ impl Keepers {
         });
     }
 
-    /// Ends the programs of replicas that would grow in a pool that is nearly full. Their guests go on without them.
-    /// Otherwise they would fill the disk of the store, and this host could not even learn that it may delete them.
+    /// Stops the storage daemons of replicas that would grow in a nearly full pool. Their guests continue without them.
+    /// Otherwise they would fill the store's disk, and this host could not even learn that it may delete them.
     pub fn on_pool_space_changed(&self, pools: &PoolSpaceMap) {
         let vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
         let is_short = |vm: &VmId| {
@@ -297,7 +294,7 @@ impl Keepers {
         handle.clone()
     }
 
-    /// What keeps copies from being in sync, for people.
+    /// Why replicas are out of sync, for users.
     pub fn warnings(&self) -> Vec<String> {
         let problem = |(vm, handle): (&VmId, &KeeperHandle)| Some((*vm, handle.shared.problem.lock().clone()?));
         let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
@@ -324,8 +321,8 @@ impl Keepers {
         answer.map_err(StorageError::Replication)
     }
 
-    /// Lets the QEMU that waits for the memory of a VM mark what its guest will write. The other copies are equal when
-    /// it arrives, so they need only that to join again.
+    /// Enables dirty tracking in the destination QEMU of a migration. The other replicas are identical when the VM
+    /// arrives, so they need only the dirty blocks to rejoin.
     pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
         let others: Vec<ReplicaEpoch> = self.deps.cache.read(|view| {
             let replica_set = ReplicaSet::of(view, vm);
@@ -348,7 +345,7 @@ impl Keepers {
         Ok(())
     }
 
-    /// Returns once no program of a replica has the disks of a VM open that has migrated here.
+    /// Returns once no storage daemon has the disks of a VM that has migrated here open.
     pub async fn before_arrival(&self, vm: VmId) -> Result<(), StorageError> {
         if self.deps.cache.read(|view| ReplicaSet::of(view, vm).is_none()) {
             return Ok(());
@@ -357,8 +354,8 @@ impl Keepers {
         closed.map_err(|error| StorageError::Replication(error_chain(&error)))
     }
 
-    /// The copy that the files of a VM on this host are. If their pool was restored, it counts as known from now on, so
-    /// that they are not given up again once an operator has accepted them.
+    /// The replica ID of a VM's files on this host. If their pool was restored, it is trusted from now on, so that they
+    /// are not discarded again after an operator has accepted them.
     pub async fn find_replica(&self, vm: &str) -> Result<Option<ReplicaEpoch>, Status> {
         let vm: VmId = vm.parse().map_err(|_| Status::invalid_argument("invalid VM ID"))?;
         let spec = self.deps.cache.read(|view| ReplicaSet::of(view, vm)?.spec().cloned());
@@ -372,7 +369,7 @@ impl Keepers {
         Ok(found.filter(|replica| *replica != files::FOREIGN_ID))
     }
 
-    /// Opens the copy on this host for the QEMU of another one.
+    /// Exports this host's replica to the QEMU of another host.
     pub async fn open(
         &self,
         request: OpenReplicaRequest,

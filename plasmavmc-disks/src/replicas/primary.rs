@@ -1,8 +1,8 @@
 //! The QEMU of a VM with replicated disks: which replicas it writes to, in the terms of [`primary`], and the actions that
 //! change them.
 //!
-//! After any failure of a change, no replica counts as whole. So all of them leave the set and join again, and nobody has
-//! to know how far the change has come.
+//! After any failed change, no replica counts as complete. All of them leave the in-sync set and rejoin, so it does not
+//! matter how far the change got.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 /// QEMU names the member that has failed at most once a second. Until then, the cause of a pause is unknown.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1200);
-/// The pause after a join has failed doubles from the first to the last.
+/// The minimum and maximum of the exponential backoff after a failed join.
 const JOIN_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
 /// The outcome of a task, which wakes the keeper. The task ends when this is dropped.
@@ -79,7 +79,7 @@ struct JoiningReplica {
     resync_result: BackgroundResult<Result<(), String>>,
 }
 
-/// Why a copy could not join, and when it is tried again.
+/// Why a replica could not join, and when to retry.
 #[derive(Debug)]
 struct JoinFailure {
     text: String,
@@ -95,7 +95,7 @@ pub(super) struct PrimaryReplicator {
     replication: Replication,
     /// As QEMU has it.
     spec: Arc<VmSpec>,
-    /// A disk that could not grow to this size, and why. The replica must not stay away because of it.
+    /// A disk that could not grow to this size, and why. This must not keep the replica from rejoining.
     failed_resize: Option<(Disk, String)>,
     stall_timeout: Duration,
     members: BTreeMap<HostId, AttachedReplica>,
@@ -185,7 +185,7 @@ impl PrimaryReplicator {
         // The jobs of an earlier server would block every change.
         self.replication.detach(&self.detached).await?;
         if !replica_set.replicas.value.live {
-            // The guest has not executed, so these copies lack nothing yet.
+            // The guest has not run yet, so these replicas have missed no writes.
             for (_, replica) in replica_set.in_set_except(self.deps.host) {
                 self.replication.track(&replica.id.to_string()).await?;
             }
@@ -218,7 +218,7 @@ impl PrimaryReplicator {
         failure.or(self.failed_resize.as_ref().map(|(_, why)| why)).cloned()
     }
 
-    /// Why the copy on this host cannot join, if that has failed four times in a row.
+    /// Why the replica on the given host cannot join, after four consecutive failures.
     pub fn persistent_failure(&self, host: HostId) -> Option<String> {
         let failure = self
             .failures
@@ -363,7 +363,7 @@ impl PrimaryReplicator {
         }
     }
 
-    /// The copy on this host could not join.
+    /// Records that the replica on the given host could not join.
     pub fn postpone_join(&mut self, host: HostId, host_name: &str, why: &str) {
         let text = format!("the replica on host {host_name} cannot sync: {why}");
         tracing::warn!(vm = %self.machine.key().vm, "replication: {text}");
@@ -419,7 +419,7 @@ impl PrimaryReplicator {
         if !self.detached.is_empty() {
             self.replication.detach(&self.detached).await?;
             self.detached.clear();
-            // While a replica is being filled, a write of the guest waits for it, and fails with it.
+            // During a resync, a guest write waits for the replica, and fails if the replica fails.
             self.retry_at = Some(Instant::now());
             self.shared.wake.notify_one();
         }
@@ -440,8 +440,8 @@ impl PrimaryReplicator {
         }
     }
 
-    /// Flushes all copies of a guest that has powered off, and lets QEMU end. Returns whether they are equal; `None`:
-    /// this was done before.
+    /// Flushes all replicas of a guest that has powered off, and lets QEMU exit. Returns whether they are identical;
+    /// `None`: already done.
     pub async fn flush_and_allow_exit(&mut self) -> Option<bool> {
         let _delays_end = self.exit_blocker.take()?;
         Some(self.replication.flush(&self.names()).await.is_ok())
@@ -496,7 +496,7 @@ impl PrimaryReplicator {
         Ok(self.replication.join(&name, &staying).await?)
     }
 
-    /// Takes out all replicas that are not in the set.
+    /// Detaches all replicas that are not in the in-sync set.
     async fn detach(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
         let lost = self.joining.as_ref().and_then(|joining| {
             let member = self.members.get(&joining.join.to)?;

@@ -27,24 +27,24 @@ use super::{KeeperDeps, KeeperError};
 /// The keeper does nothing else meanwhile.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The other host may have to fetch an image, and to read the disks: each second counts for this many MiB.
+/// The other host may have to fetch an image. Time to read the disks is added, at the rate below.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 const MIN_READ_MB_PER_S: u64 = 10;
 
-/// What a replica lacks.
+/// How to find the data that a replica is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResyncMode {
     /// Its files are new.
     Full,
     Compare,
-    /// What QEMU has marked.
+    /// The blocks in QEMU's dirty bitmap.
     DirtyBitmap,
 }
 
 /// The digests of the parts of each disk.
 type DigestsByDisk = BTreeMap<String, Vec<[u8; 32]>>;
 
-/// One export of a copy on another host.
+/// The resync of one export of a replica on another host.
 #[derive(Debug)]
 pub(super) struct ReplicaResync {
     deps: Arc<KeeperDeps>,
@@ -134,7 +134,7 @@ impl ReplicaResync {
     }
 
     pub async fn run(self, mut mode: ResyncMode, stall_timeout: Duration) -> Result<(), KeeperError> {
-        // The first copy of QEMU takes only the newest layer of a disk.
+        // QEMU's initial copy covers only the top layer of a disk.
         if mode == ResyncMode::Full && self.has_layers().await? {
             mode = ResyncMode::Compare;
         }

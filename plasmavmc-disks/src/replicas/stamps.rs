@@ -1,6 +1,6 @@
 //! Notices a pool that was restored from a backup, or replaced: see [`plasmavmc_types::PoolStamps`].
 //!
-//! Must never: raise the stamp of such a pool while a record still says something about the content of its copies.
+//! Must never: increment the stamp of such a pool while a record still trusts the content of its replicas.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ const FILE: &str = ".plasmavmc/stamp";
 #[derive(Debug)]
 pub(super) struct PoolStamper {
     deps: Arc<KeeperDeps>,
-    /// One raise at a time, so that a stamp never goes back.
+    /// One increment at a time, so that a stamp never decreases.
     increment_lock: Mutex<()>,
 }
 
@@ -47,7 +47,7 @@ impl PoolStamper {
         }
     }
 
-    /// The pools in which this host has such copies.
+    /// The pools in which this host has matching replicas.
     fn pools_with(&self, view: &ClusterView, is_selected: impl Fn(&Replica) -> bool) -> BTreeSet<PoolName> {
         let pools = view.vms.values().filter_map(|vm| {
             let replica = vm.replicas.as_ref()?.value.replicas.get(&self.deps.host)?;
@@ -82,7 +82,7 @@ impl PoolStamper {
         .await
     }
 
-    /// Raises the stamps of all pools of a VM.
+    /// Increments the stamps of all pools of a VM.
     pub async fn increment_all(&self, spec: &VmSpec) -> Result<(), KeeperError> {
         for pool in spec.own_pools() {
             self.increment(&pool).await?;

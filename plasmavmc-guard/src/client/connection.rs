@@ -1,5 +1,5 @@
-//! The task that owns a connection. It writes orders, matches answers to them by number, and passes events on. It reads
-//! even while orders wait to be written, so that the guard never has to wait for it.
+//! The task that owns a connection. It writes requests, matches responses to them by number, and forwards events. It
+//! reads even while requests wait to be written, so that the guard never has to wait for it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -13,7 +13,7 @@ use super::{CallError, MAX_QUEUED_REQUESTS};
 use crate::wire::socket::{self, ReceiveOutcome};
 use crate::wire::{self, GuardEvent, GuardRefusal, GuardRequest, GuardResponse, ToClient, ToGuard};
 
-/// An order on its way to the guard.
+/// A request on its way to the guard.
 #[derive(Debug)]
 pub struct QueuedRequest {
     pub request: GuardRequest,

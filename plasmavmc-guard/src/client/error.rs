@@ -1,4 +1,4 @@
-//! Errors between a client and the guard. They never guess whether an order was carried out.
+//! Errors between a client and the guard. They never guess whether a request was executed.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,13 +16,13 @@ pub struct ConnectError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The guard answered that it did not carry out the order.
+    /// The guard answered that it did not execute the request.
     #[error(transparent)]
     Refused(GuardRefusal),
-    /// The order never reached the guard.
+    /// The request never reached the guard.
     #[error("failed to send the request to the guard")]
     NotSent(#[source] io::Error),
-    /// The connection broke. The order may have been carried out: connect again and list.
+    /// The connection broke. The request may have been executed: connect again and list.
     #[error("lost the connection to the guard before it responded; reconnect and list its processes")]
     ConnectionLost,
     /// As above, but the connection still works. A late answer is discarded.

@@ -1,8 +1,8 @@
 //! The server's connection to the guard.
 //!
-//! A [`Client`] is a connection. Its clones share it, and their orders run concurrently. If the connection breaks,
-//! every pending call fails and the client is unusable. The caller then has to connect again and ask the guard what
-//! became of unanswered orders, because only the caller knows what it wanted. Every wait has a deadline.
+//! A [`Client`] is a connection. Its clones share it, and their requests run concurrently. If the connection breaks,
+//! every pending call fails and the client is unusable. The caller then has to reconnect and ask the guard what became
+//! of unanswered requests, because only the caller knows its intent. Every wait has a deadline.
 
 mod connection;
 mod ensure;
@@ -29,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The guard gives up on a launch after 10 s and on an upgrade after 17 s, and then answers.
 const SPAWN_TIMEOUT: Duration = Duration::from_secs(13);
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The most orders of this process that wait to be sent.
+/// The maximum number of requests that wait to be sent.
 const MAX_QUEUED_REQUESTS: usize = 64;
 /// The most events that wait to be read: more than if all children exit at once.
 const MAX_QUEUED_EVENTS: usize = 1024;
@@ -40,7 +40,7 @@ pub struct Client {
     queue: mpsc::Sender<QueuedRequest>,
 }
 
-/// Changes of children that no order caused, from the moment of subscribing: exits and freezes.
+/// Changes of children that no request caused, from the moment of subscribing: exits and freezes.
 #[derive(Debug)]
 pub struct GuardEvents {
     events: mpsc::Receiver<GuardEvent>,
@@ -81,7 +81,7 @@ impl Client {
         }
     }
 
-    /// Everything that the guard holds, sorted by VM.
+    /// All processes that the guard supervises, sorted by VM.
     pub async fn list(&self) -> Result<Vec<ChildInfo>, CallError> {
         let mut all: Vec<ChildInfo> = Vec::new();
         loop {
@@ -103,7 +103,7 @@ impl Client {
         }
     }
 
-    /// Runs a process. If the order was already carried out, the guard answers with the same process.
+    /// Runs a process. If the request was already executed, the guard answers with the same process.
     ///
     /// The descriptors are sent as copies; the caller's stay open.
     pub async fn spawn(&self, order: SpawnRequest, descriptors: &[BorrowedFd<'_>]) -> Result<ChildInfo, CallError> {

@@ -15,7 +15,7 @@
 //! looks asleep, and a search for stopped processes (state `T`) would not find it. An extended lease thaws nothing: the
 //! client that orders the thaw must first ask the cluster whether the child may continue.
 //!
-//! Must never happen: SIGCONT is sent to a leased child from anywhere but [`Guard::thaw`], or without a look at the
+//! Must never happen: SIGCONT is sent to a leased child from anywhere but [`Guard::thaw`], or without checking the
 //! clock right before it; a leased child executes past the deadline because the guard served something else first.
 
 use plasmavmc_types::{Epoch, VmId};
@@ -101,10 +101,8 @@ impl Guard {
     pub(super) fn extend_lease(&mut self, epoch: Epoch, until_ms: u64) -> Result<(), GuardRefusal> {
         let ahead_ms = until_ms.saturating_sub(now_ms());
         if ahead_ms > MAX_LEASE_MS {
-            let problem = format!(
-                "a lease of {ahead_ms} ms exceeds the maximum of {MAX_LEASE_MS} ms: check \
-                     the clock source"
-            );
+            let problem =
+                format!("a lease of {ahead_ms} ms exceeds the maximum of {MAX_LEASE_MS} ms: check the clock source");
             let problems = vec![problem];
             return Err(GuardRefusal::Invalid { problems });
         }

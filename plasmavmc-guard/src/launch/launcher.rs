@@ -16,7 +16,7 @@ const NO_ORDER: u8 = 2;
 /// The exit code after a failure that was reported to the guard.
 const FAILED: u8 = 1;
 
-/// Becomes the ordered program. Returns only if that did not happen.
+/// Executes the requested program. Returns only if the exec did not happen.
 pub fn run() -> ExitCode {
     // The guard may block signals while it replaces its program. The launched program must not inherit that.
     if crate::sys::unblock_signals().is_err() {

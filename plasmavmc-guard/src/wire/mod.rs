@@ -35,7 +35,7 @@ pub struct ChildKey {
     pub attempt: AttemptId,
 }
 
-/// The orders of clients.
+/// The requests of clients, also called orders.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GuardRequest {
@@ -250,10 +250,7 @@ struct Packet<T> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error(
-        "unsupported protocol version {received}, expected {VERSION}: run the same release on both \
-         sides"
-    )]
+    #[error("unsupported protocol version {received}, expected {VERSION}: run the same release on both sides")]
     Version { received: u32 },
     #[error("malformed packet of {bytes} bytes")]
     Malformed {
@@ -265,10 +262,7 @@ pub enum DecodeError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
-    #[error(
-        "the message is too large ({bytes} bytes, limit: {MAX_PACKET_BYTES}): shorten the command \
-         line"
-    )]
+    #[error("the message is too large ({bytes} bytes, limit: {MAX_PACKET_BYTES}): shorten the command line")]
     TooLong { bytes: usize },
     #[error("failed to encode the message as JSON")]
     Serialize(#[from] serde_json::Error),

@@ -177,11 +177,8 @@ impl SpawnRequest {
 
     fn check_lease(&self, lease: &Lease, problems: &mut Vec<String>) {
         if self.death_signal != Some(DeathSignal::Stop) {
-            problems.push(
-                "lease: the death signal must be `stop`, or the VM keeps running if the guard \
-                 exits"
-                    .to_owned(),
-            );
+            problems
+                .push("lease: the death signal must be `stop`, or the VM keeps running if the guard exits".to_owned());
         }
         problems.extend(lease.problems());
     }
@@ -227,8 +224,7 @@ impl SpawnRequest {
         let vm = self.key.vm.to_string();
         if !self.arguments.iter().any(|argument| argument.contains(&vm)) {
             problems.push(format!(
-                "no argument contains the VM's id {vm}: the id is required to identify the \
-                 process later"
+                "no argument contains the VM's id {vm}: the id is required to identify the process later"
             ));
         }
         if let Some(name) = self

@@ -53,9 +53,8 @@ pub enum ClaimError {
     /// The VM was placed on another host since. Usually this host has not received that update yet, and the error goes
     /// away.
     #[error(
-        "{} contains a claim by incarnation {higher}, but this is incarnation {own}: the VM has \
-         since been started on another host. If the cluster was restored from a backup and the VM \
-         is not running anywhere, remove that file",
+        "{} contains a claim by incarnation {higher}, but this is incarnation {own}: the VM has since been started on \
+         another host. If the cluster was restored from a backup and the VM is not running anywhere, remove that file",
         directory.display()
     )]
     Superseded {

@@ -108,7 +108,7 @@ impl ConsoleHub {
         read(&machine.channels().telemetry)
     }
 
-    /// Consoles with a task that notes what each QEMU uses, until `stop`.
+    /// Creates a hub with a task that samples each QEMU's resource usage until `stop`.
     pub(super) fn with_sampler(stop: CancellationToken) -> Self {
         let hub = Self::default();
         task::spawn(hub.clone().sample(stop));

@@ -46,8 +46,7 @@ impl Provisioner {
             None if exists => return Ok(()),
             None => (
                 from.to_string(),
-                "the volume was not found on this host. It might be on another host, or belong to \
-                 another VM now",
+                "the volume was not found on this host. It might be on another host, or belong to another VM now",
             ),
         };
         Err(StartError::KeptVolumeUnavailable { volume, from, why })

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Unit of a file's block count, whatever the block size of the file system is.
 pub(super) const BLOCK_BYTES: u64 = 512;
 
-/// Sends changes to `sender` until `stop` is cancelled.
+/// Publishes changes until `stop` is cancelled.
 pub async fn watch_pools(provisioner: Arc<Provisioner>, sender: watch::Sender<PoolSpaceMap>, stop: CancellationToken) {
     let pools = provisioner.pools().locations();
     let looks = pools.map(|(pool, location)| watch_pool(&provisioner, pool, location, &sender));

@@ -1,4 +1,4 @@
-//! Gives guests the plasmavmc-agent of this host: by itself to those that cloud-init sets up, and to any guest on
+//! Installs this host's plasmavmc-agent in guests: automatically in those that use cloud-init, and in any guest on
 //! request.
 //!
 //! Must never: run two installations in one guest at the same time, or keep the host busy with hundreds of them after

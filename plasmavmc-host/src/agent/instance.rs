@@ -48,14 +48,14 @@ pub struct HostInstance {
     pub life: HostBoot,
     #[serde(default)]
     pub past: Vec<HostBoot>,
-    /// Instances of this host that the operator declared over: nothing of them runs on any machine.
+    /// Instances of this host that the operator declared retired: nothing of them runs on any machine.
     #[serde(default)]
     pub over: Vec<InstanceNonce>,
 }
 
 impl HostInstance {
-    /// Whether an earlier boot of this same machine opened the session with this nonce, so that everything it ran ended
-    /// with that boot, or the operator declared the instance over.
+    /// Whether the instance with this nonce is known to have ended: it was an earlier boot of this same machine, or the
+    /// operator declared it retired.
     pub fn supersedes(&self, nonce: InstanceNonce, boot_id: BootId) -> bool {
         if self.over.contains(&nonce) {
             return true;
@@ -95,7 +95,7 @@ impl HostInstance {
         Ok(instance)
     }
 
-    /// Records in the file that an instance is over. A running server reads this at its next start.
+    /// Records in the file that an instance is retired. A running server reads this at its next start.
     pub fn mark_retired(file: &Path, nonce: InstanceNonce) -> Result<(), InstanceError> {
         // Fails if there is no file: in a directory other than the server's, the record would have no effect.
         std::fs::metadata(file).map_err(io_error("read", file))?;

@@ -1,4 +1,4 @@
-//! What this host reports in its heartbeats: its usage, and what it has.
+//! What this host reports in its heartbeats: its usage and its inventory.
 //!
 //! Facts are collected by their own task, never while a heartbeat is due: a pool whose storage hangs must not stop the
 //! heartbeats of a healthy host.
@@ -208,16 +208,14 @@ impl InventoryCollector {
                 facts.accelerator = truncate_text(&format!("{}: {}", verdict.accelerator, verdict.reason));
                 facts.kvm_problem = verdict.is_fallback.then(|| {
                     truncate_text(&format!(
-                        "KVM does not work, so VMs are emulated and slow (set accel = tcg to \
-                         accept this): {}",
+                        "KVM does not work, so VMs are emulated and slow (set accel = tcg to accept this): {}",
                         verdict.reason
                     ))
                 });
                 match self.provisioner.processor(verdict.accelerator).await {
                     Ok(processor) => facts.processor = Some(processor),
                     Err(error) => warnings.push(format!(
-                        "cannot detect the supported CPU models, so live migration might fail: \
-                         {error}"
+                        "cannot detect the supported CPU models, so live migration might fail: {error}"
                     )),
                 }
             }
@@ -300,7 +298,7 @@ pub(super) fn detect_links() -> HostInfo {
     }
 }
 
-/// The bridges that people made.
+/// The bridges that administrators created.
 fn bridges(class_net: &Path) -> Vec<BridgeName> {
     let interfaces = std::fs::read_dir(class_net).into_iter().flatten().flatten();
     let bridges = interfaces.filter(|interface| interface.path().join("bridge").is_dir());

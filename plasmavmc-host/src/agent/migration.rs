@@ -1,4 +1,4 @@
-//! Carries a live migration between two servers, over their own TLS connection.
+//! Tunnels a live migration between two servers, over their own TLS connection.
 //!
 //! ```text
 //!   QEMU <--socket--> source's server <--ReceiveMemory--> destination's server <--socket--> QEMU
@@ -86,7 +86,7 @@ impl MigrationLink {
         }
     }
 
-    /// Asks the source how its QEMU is built.
+    /// Asks the source for the configuration of its QEMU.
     pub async fn describe_source(&self) -> Result<MachineDescription, MigrationError> {
         let from = self.migration.from;
         let request = DescribeMachineRequest {
@@ -126,7 +126,7 @@ impl MigrationLink {
         Ok(machine.send(outgoing).await?)
     }
 
-    /// Without the store, a guest whose memory is sent could go on on neither host.
+    /// Without the store, a guest whose memory has been sent could resume on neither host.
     async fn wait_for_lease_expiry(&self) {
         loop {
             let left_ms = self.rights.borrow().lease_left_ms(boottime_ms());
@@ -147,7 +147,7 @@ impl MigrationLink {
     }
 }
 
-/// Ends a socket in both directions, whoever else still has it.
+/// Shuts a socket down in both directions on drop, even if other descriptors refer to it.
 struct ShutdownOnDrop(StdStream);
 
 impl Drop for ShutdownOnDrop {
@@ -179,7 +179,7 @@ fn read_chunks(reader: OwnedReadHalf) -> impl Stream<Item = Memory> + Send {
     })
 }
 
-/// Gives QEMU what the other server sends, until either of them ends. QEMU reports if that was too early.
+/// Writes the other server's stream to QEMU until either side ends. QEMU reports a premature end.
 async fn write_chunks(mut chunks: Streaming<Memory>, mut writer: OwnedWriteHalf) {
     while let Ok(Some(chunk)) = chunks.message().await {
         if writer.write_all(&chunk.data).await.is_err() {
@@ -227,7 +227,7 @@ pub async fn receive(
         write_chunks(chunks, writer).await;
     }));
     let answers = read_chunks(reader).map(move |chunk| {
-        // It ends with the answers.
+        // Keeps the relay alive for as long as the response stream.
         let _ = &relay;
         Ok(chunk)
     });

@@ -106,9 +106,9 @@ pub struct AgentConfig {
     pub guest_agent: Option<PathBuf>,
     /// Searched in `PATH` if absent.
     pub qemu_img: Option<PathBuf>,
-    /// Where replicas on this host are written to, if not at its address in the cluster.
+    /// The address on which this host receives replication traffic, if not its cluster address.
     pub storage_address: Option<IpAddr>,
-    /// The most MiB per second with which the replica of a disk is brought up to date.
+    /// The bandwidth limit for resyncing the replica of one disk, in MiB/s.
     pub resync_mb: Option<NonZeroU64>,
     /// The part of the time in which a backup may read while guests use their disks.
     pub backup_percent: Option<NonZeroU32>,
@@ -269,12 +269,12 @@ impl HostAgent {
         self.consoles.clone()
     }
 
-    /// Gives guests the plasmavmc-agent of this host.
+    /// Installs this host's plasmavmc-agent in guests.
     pub fn installer(&self) -> GuestAgentInstaller {
         self.installer.clone()
     }
 
-    /// Keep the copies of replicated disks on this host.
+    /// The keepers of the disk replicas on this host.
     pub fn keepers(&self) -> Keepers {
         self.keepers.clone()
     }
@@ -355,7 +355,7 @@ fn start_keepers(
     })
 }
 
-/// Opens what prepares VMs for their start. Also returns the task that keeps their networks.
+/// Opens the provisioner. Also returns the task that reconciles the VM networks.
 async fn open_provisioner(
     deps: &HostAgentDeps,
     instance: &HostInstance,

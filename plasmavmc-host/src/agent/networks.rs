@@ -1,4 +1,4 @@
-//! Keeps the networks of this host's VMs as the records say, and tells a VM that starts when they are ready for it.
+//! Reconciles the networks of this host's VMs with the records, and lets a starting VM wait until they are ready.
 //!
 //! ```text
 //!   records of networks, hosts and VMs --> Wanted --> links and rules of this host --> a VM may start
@@ -53,7 +53,7 @@ pub enum NetworkError {
 /// The VMs on this host that have a QEMU, with the specifications that it has now.
 pub type RunningSpecs = BTreeMap<VmId, Arc<VmSpec>>;
 
-/// What was applied last, and what came of it.
+/// The last applied desired state, and its result.
 #[derive(Debug, Clone, PartialEq)]
 struct NetworkApplyState {
     desired_state: DesiredNetworks,
@@ -113,7 +113,7 @@ impl HostNetworks {
         (networks, task)
     }
 
-    /// Takes note of the VMs that run here: a card may differ from its record until the next start.
+    /// Records the VMs that run here: a NIC may differ from its record until the next start.
     pub fn set_running(&self, running: RunningSpecs) {
         self.running.send_if_modified(|known| {
             let is_new = *known != running;
@@ -171,7 +171,7 @@ impl HostNetworks {
         }
     }
 
-    /// What VMs on this host have to do without.
+    /// Warnings about network features that are unavailable on this host.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = match &self.state.borrow().outcome {
             Ok(applied) => applied.warnings.clone(),
@@ -186,7 +186,7 @@ impl HostNetworks {
         self.port_warnings.clone()
     }
 
-    /// The disk from which cloud-init sets up the guest, if it is to.
+    /// The cloud-init seed disk, if the VM uses cloud-init.
     pub fn seed(&self, vm: VmId, spec: &VmSpec) -> Option<SeedDisk> {
         let cloud_init = spec.cloud_init.as_ref()?;
         let mtu = self.state.borrow().outcome.as_ref().map_or(0, |applied| applied.mtu);
@@ -426,7 +426,7 @@ fn tap_nics<'a>(desired: &'a VmSpec, running_spec: Option<&'a VmSpec>) -> Vec<&'
     cards
 }
 
-/// What the rules for a card need to know.
+/// The input for the firewall rules of one NIC.
 fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic {
     let is_private = match &nic.network {
         // The network of a VM that ends may have been deleted.

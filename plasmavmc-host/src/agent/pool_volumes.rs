@@ -1,6 +1,6 @@
 //! The volumes in the pools of this host, whether a VM has them or not.
 //!
-//! Must never: remove a volume that a QEMU has open, or later than somebody has made sure that no VM needs it.
+//! Must never: remove a volume that a QEMU has open, or after the check that no VM needs it has become stale.
 
 use std::fs::{File, Metadata};
 use std::path::Path;
@@ -26,7 +26,7 @@ use super::vms::HostEvent;
 pub struct PoolVolumes {
     pools: Arc<Pools>,
     storage: StorageMonitor,
-    /// To the VMs of this host.
+    /// Sends events to this host's VM loop.
     event_sender: mpsc::Sender<HostEvent>,
 }
 
@@ -106,7 +106,7 @@ impl PoolVolumes {
         let Some(location) = self.pools.location(&volume.pool) else {
             return Ok(());
         };
-        // A thread that hung with its storage must not go on later: a VM may need the volume by then.
+        // A thread that was blocked on storage must not continue later: a VM may need the volume by then.
         let cancelled = CancellationToken::new();
         let _ends = cancelled.clone().drop_guard();
         let (file, pool) = (volume.file_name(vm), volume.pool.clone());

@@ -65,7 +65,7 @@ impl std::ops::Deref for Provisioner {
     }
 }
 
-/// The parts of the host agent that prepare what VMs need.
+/// The components that the provisioner depends on.
 #[derive(Debug)]
 pub struct ProvisionerDeps {
     pub pools: Arc<Pools>,
@@ -147,9 +147,8 @@ pub enum StartError {
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(
-        "{volume} not found: {}, which holds data of this VM, is missing. Check that the correct \
-         file system is mounted. If the file is lost, restore it, or specify another volume name \
-         to start with a new disk",
+        "{volume} not found: {}, which holds data of this VM, is missing. Check that the correct file system is \
+         mounted. If the file is lost, restore it, or specify another volume name to start with a new disk",
         path.display()
     )]
     VolumeMissing { volume: Volume, path: PathBuf },
@@ -395,7 +394,7 @@ impl Provisioner {
         self.prepare_images(start, &facts, &placed).await
     }
 
-    /// Checks all images and returns them. Volumes whose wanted size has increased are grown first.
+    /// Checks all images and returns them. Volumes whose desired size has increased are grown first.
     async fn prepare_images(
         &self,
         start: &StartAttempt,

@@ -12,7 +12,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct LocalShutdown(pub(super) mpsc::Sender<HostEvent>);
 
 impl LocalShutdown {
-    /// Has the guests power off by then. Returns how many still execute; `None` if the host agent does not answer.
+    /// Asks the guests to power off by `until_ms`. Returns how many are still running; `None` if the host agent does
+    /// not respond.
     pub async fn request(&self, until_ms: u64) -> Option<usize> {
         let (executing, answer) = oneshot::channel();
         let request = async {

@@ -65,8 +65,8 @@ impl Provisioner {
     }
 }
 
-/// Returns the directory, and whether it is new. `earlier` are the places beside disks that the VM may no longer have.
-/// May hang with its storage.
+/// Returns the directory, and whether it is new. `earlier` are paths next to disks that the VM may no longer have. May
+/// block on unresponsive storage.
 fn find_or_create(
     (candidates, earlier): (&[PathBuf], &[PathBuf]),
     kept: Option<&Path>,

@@ -72,7 +72,7 @@ impl Provisioner {
         (file, earlier)
     }
 
-    /// The place of the variables on this host, for VMs without volumes.
+    /// The host-local path of the variables, for VMs without volumes.
     pub(super) fn local_uefi_vars_path(&self, id: VmId) -> PathBuf {
         self.config.state_dir.join("uefi").join(format!("{id}.fd"))
     }

@@ -67,7 +67,7 @@ impl Provisioner {
         Ok(())
     }
 
-    /// Grows the volumes of a stopped VM to their wanted sizes.
+    /// Grows the volumes of a stopped VM to their desired sizes.
     pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &VmResources) -> Result<(), StartError> {
         let volumes = spec
             .disks

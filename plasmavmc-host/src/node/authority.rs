@@ -1,7 +1,6 @@
-//! The part of a replacement of the cluster's key that every host answers: it takes the new authority, and says which
-//! one it uses.
+//! Each host's part of a cluster key rotation: it accepts the new CA, and reports which one it uses.
 //!
-//! Must never: take an authority that the store does not name as the offered one.
+//! Must never: accept a CA that the store does not record as the offered one.
 
 use plasmavmc_api::ApiError;
 use plasmavmc_identity::Authority;

@@ -1,6 +1,6 @@
 //! TCP connections to the guests on this host, and to their screens.
 //!
-//! Must never: take more from one side than the other has room for.
+//! Must never: read faster from one side than the other can accept.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -84,7 +84,7 @@ async fn open(
     }
 }
 
-/// Connects to a port of a guest on this host. `vm_name` is the name of the VM.
+/// Connects to a port of a guest on this host.
 async fn connect_port(local: &LocalNode, vm: VmId, vm_name: &str, port: u16) -> Result<TcpStream, ApiError> {
     let host = local.backend.host;
     let address = local.backend.cache.read(|view| private_address(view, host, vm));

@@ -25,7 +25,7 @@ use super::LocalNode;
 /// How long a client may be silent while it sends a file.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a client says about an image, checked.
+/// The validated image parameters of a request.
 struct ImageParams {
     image: ImageName,
     pool: PoolName,
@@ -162,7 +162,7 @@ fn build_pull(
     })
 }
 
-/// Refuses a name that means another image, now or for whoever pulls it by its name.
+/// Rejects a name that belongs to a different image, existing or in the catalogue.
 fn check_name_available(
     backend: &Backend,
     images: &ImageManager,

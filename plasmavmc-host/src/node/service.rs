@@ -44,7 +44,7 @@ impl NodeService {
         Self { local }
     }
 
-    /// For what a server forwards.
+    /// A connection permit for a forwarded call.
     fn permit<T>(&self, request: &Request<T>) -> Result<ClientPermit, ApiError> {
         let backend = self.local.backend.clone().with_client(request.remote_addr());
         backend.connection_permit()
@@ -63,7 +63,7 @@ impl Node for NodeService {
         let permit = backend.connection_permit()?;
         let mut input = request.into_inner();
         let first = first_message(&mut input, |first| &first.id).await?;
-        // The server that asks has checked what its caller sees.
+        // The forwarding server has checked the caller's access.
         let vm = backend.cache.read(|view| backend.find_vm(view, &first.id))?;
         Ok(Response::new(attach(&self.local, permit, vm, first, input)?))
     }

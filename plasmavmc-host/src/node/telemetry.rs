@@ -50,7 +50,7 @@ pub fn list(local: &LocalNode) -> Vec<(String, Telemetry)> {
         .collect()
 }
 
-/// The agent and the API have types of their own, which come from the same file.
+/// The agent and the API have separate types, generated from the same proto file.
 fn to_api(report: &impl Message) -> Telemetry {
     Telemetry::decode(report.encode_to_vec().as_slice()).unwrap_or_default()
 }

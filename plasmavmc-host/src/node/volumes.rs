@@ -12,7 +12,7 @@ use tonic::Code;
 use super::LocalNode;
 use crate::agent::pool_volumes::{VolumeError, VolumeFileInfo};
 
-/// The disk with this volume that a VM on this host has now; empty: none.
+/// The name of the disk that uses this volume in a VM running on this host; empty if none.
 fn attached_disk_name(local: &LocalNode, volume: &Volume, vm: VmId) -> String {
     let Ok(machine) = local.consoles.machine(vm) else {
         return String::new();

@@ -15,7 +15,7 @@ use super::PackageError;
 
 pub const NAME: &str = "plasmavmc";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// It asks nothing, keeps the settings of the host, removes nothing, and waits for other users of apt.
+/// Non-interactive; keeps the host's configuration files, removes nothing, and waits for apt's lock.
 const INSTALL_ARGS: [&str; 9] = [
     "install",
     "--yes",
@@ -94,7 +94,7 @@ pub async fn field(package: &Path, name: &str) -> Result<String, PackageError> {
     .await
 }
 
-/// Also if that cannot be told.
+/// Also true if the comparison fails.
 pub async fn is_older(version: &str, than: &str) -> bool {
     let mut compare = command("dpkg");
     run(

@@ -4,8 +4,8 @@
 //!   absent --receive--> received --install--> installing --> installed --> runs
 //!                                                  +-------> failed
 //! ```
-//! The installation restarts this server, so it is a process of its own, and all state is in files. Whether the package
-//! runs is not remembered: the programs that run are compared with those in it.
+//! The installation restarts this server, so it runs as a separate process, and all state is in files. Whether the
+//! package is active is not stored: the running binaries are compared with those in it.
 //!
 //! Must never: install a file that was not checked, another package than ours, or an older version.
 
@@ -43,15 +43,9 @@ const EXIT_STATUS: &str = "exit-status";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PackageError {
-    #[error(
-        "remote upgrades are disabled (no_remote_upgrade): install the package on the host \
-         manually"
-    )]
+    #[error("remote upgrades are disabled (no_remote_upgrade): install the package on the host manually")]
     Forbidden,
-    #[error(
-        "the server was not installed from the Debian package: upgrade it the same way it was \
-         installed"
-    )]
+    #[error("the server was not installed from the Debian package: upgrade it the same way it was installed")]
     NotPackaged,
     #[error("a package installation is in progress: wait for it to finish")]
     Installing,
@@ -62,8 +56,7 @@ pub enum PackageError {
     #[error("the file contains package {0}, not plasmavmc")]
     WrongPackage(String),
     #[error(
-        "cannot downgrade from version {has} to {offered}: an older server might be unable to \
-         read the cluster state"
+        "cannot downgrade from version {has} to {offered}: an older server might be unable to read the cluster state"
     )]
     Downgrade { has: String, offered: String },
     #[error("{what}: {said}")]
@@ -105,7 +98,7 @@ impl PackageInstaller {
         if self.is_forbidden {
             return Err(PackageError::Forbidden);
         }
-        // If the file was replaced, the kernel adds a word to its name.
+        // If the file was replaced, the kernel appends " (deleted)" to its name.
         let is_packaged = std::env::current_exe()?
             .to_string_lossy()
             .starts_with(&format!("/{SERVER}"));
@@ -143,7 +136,7 @@ impl PackageInstaller {
         self.status(&directory, sha256).await
     }
 
-    /// Begins the installation, unless it is under way or done.
+    /// Starts the installation, unless it is in progress or done.
     pub async fn install(&self, sha256: &str) -> Result<HostPackage, PackageError> {
         self.check_allowed()?;
         let directory = self.directory.lock().await;
@@ -202,7 +195,7 @@ impl PackageInstaller {
         Ok(response(state, &checked.version, problem))
     }
 
-    /// What on this host is not as in the package.
+    /// Describes what on this host does not match the package yet.
     async fn find_outdated(&self, package: &VerifiedPackage) -> Result<Option<String>, PackageError> {
         if !debian::installed()
             .await

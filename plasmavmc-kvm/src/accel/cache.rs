@@ -1,4 +1,4 @@
-//! Remembers the outcomes of trials since this host booted.
+//! Caches the outcomes of trials until this host reboots.
 //!
 //! A trial takes up to two seconds, and its outcome changes only with the host, the boot, QEMU, the machine type or the
 //! CPU model: the key consists of all of these. If the file

@@ -88,7 +88,7 @@ impl TrialRecord {
     }
 }
 
-/// Chooses the accelerator. The result of a trial is kept in the file `cache_file` until the host reboots.
+/// Chooses the accelerator. The result of a trial is cached in `cache_file` until the host reboots.
 pub async fn probe(
     requested: AccelSetting,
     target: ProbeTarget<'_>,
@@ -118,7 +118,7 @@ pub async fn probe(
 }
 
 async fn outcome(target: ProbeTarget<'_>, cache_file: &Path) -> Result<(KvmProbeOutcome, bool), TrialError> {
-    // Not remembered: the check costs nothing, and loading a module or joining a group fixes the problem at once.
+    // Not cached: the check costs nothing, and loading a module or joining a group fixes the problem at once.
     if let Err(problem) = OpenOptions::new().read(true).write(true).open(KVM_DEVICE) {
         let problem = problem.to_string();
         return Ok((KvmProbeOutcome::NoDevice { problem }, false));
@@ -149,8 +149,8 @@ async fn outcome(target: ProbeTarget<'_>, cache_file: &Path) -> Result<(KvmProbe
     Ok((outcome, false))
 }
 
-/// Runs the trial guest with one accelerator, without using remembered results. With TCG the trial always succeeds,
-/// which shows that a failure with KVM is caused by KVM.
+/// Runs the trial guest with one accelerator, bypassing the cache. With TCG the trial always succeeds, which shows that
+/// a failure with KVM is caused by KVM.
 pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Result<KvmProbeOutcome, TrialError> {
     trial::run(target.program, accelerator, target.machine, target.cpu).await
 }

@@ -1,4 +1,4 @@
-//! Asks QEMU what guests can get of this host's processor.
+//! Queries QEMU for the CPU models and features that this host can offer to guests.
 
 use std::io;
 use std::path::Path;
@@ -41,7 +41,7 @@ const QMP_QUERIES: &str = r#"{"execute": "qmp_capabilities"}
 {"execute": "quit"}
 "#;
 
-/// The answer is kept in the file `cache_file` until the host reboots, or QEMU is replaced.
+/// The result is cached in `cache_file` until the host reboots, or QEMU is replaced.
 pub async fn processor(program: &Path, accelerator: Accelerator, cache_file: &Path) -> io::Result<Processor> {
     let machine = format!("none,accel={accelerator}");
     let boot_and_key = cache::boot_id().zip(cache::ProbeCacheKey::new(program, &machine, "max"));
@@ -71,7 +71,7 @@ async fn query_qemu(program: &Path, machine: &str) -> io::Result<String> {
         .kill_on_drop(true)
         .launch()
         .await?;
-    // It stays open: QEMU drops the questions that it has not answered when its input ends.
+    // Kept open: QEMU drops unanswered commands when its input ends.
     let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
     input.write_all(QMP_QUERIES.as_bytes()).await?;
     let output = child.wait_with_output().await?;

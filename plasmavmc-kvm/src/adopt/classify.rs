@@ -6,10 +6,10 @@ use plasmavmc_types::AttemptId;
 /// What is known of one VM on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdoptionEvidence {
-    /// The process that the guard holds for it.
+    /// The VM's process, if the guard supervises one.
     pub supervised: Option<(ChildKey, ChildPhase)>,
     pub directory: DirectoryEvidence,
-    /// Processes with the VM's id in their command line, except the one that the guard holds.
+    /// Processes with the VM's id in their command line, except the one that the guard supervises.
     pub other_pids: Vec<i32>,
 }
 
@@ -37,13 +37,13 @@ pub enum AdoptionVerdict {
     Running(ChildKey),
     /// It ended while no server was running.
     Exited(ChildKey, ExitReason),
-    /// The guard holds a process, but there is no matching record of it.
+    /// The guard supervises a process, but there is no matching record of it.
     Unknown {
         key: ChildKey,
         problem: String,
     },
-    /// Processes that no guard holds. They may run the VM, so it must not be started, and they must not be killed
-    /// without an order.
+    /// Processes that no guard supervises. They may run the VM, so it must not be started, and they must not be killed
+    /// without an explicit request.
     Orphans(Vec<i32>),
     /// Another process is starting it right now, or holds its lock for another reason.
     Locked,

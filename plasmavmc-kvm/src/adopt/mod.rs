@@ -50,7 +50,7 @@ pub struct AdoptionReport {
     pub exited: Vec<ExitedVm>,
     /// VMs that no longer run, whose leftover directories were removed.
     pub cleared: Vec<VmId>,
-    /// VMs that could not be adopted and must not be touched without an order, with the reason.
+    /// VMs that could not be adopted and must not be touched without an explicit request, with the reason.
     pub skipped: BTreeMap<VmId, String>,
     /// Entries among the runtime directories that are not runtime directories.
     pub unknown_entries: Vec<PathBuf>,

@@ -220,8 +220,8 @@ pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: 
     }
 }
 
-/// A monitor of its own for the changes of replicas, because they need commands that QEMU executes even while it waits
-/// for a replica that is silent.
+/// A separate monitor for replica changes: they need commands that QEMU executes even while it waits for an
+/// unresponsive replica.
 pub(super) fn write_replication_monitor(arguments: &mut ArgvBuilder) {
     let server = [("path", file::REPLICATION_SOCKET), ("server", "on"), ("wait", "off")];
     arguments.plain("-chardev", chardev("copies", &server));

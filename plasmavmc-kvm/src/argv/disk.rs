@@ -99,7 +99,7 @@ fn discard_option(discard: DiskDiscard) -> &'static str {
     }
 }
 
-/// Whether replicas of this disk can join, if the VM was started for that: nobody writes the others.
+/// Whether this disk can be replicated, if the VM was started with replication. Read-only disks never change.
 pub fn is_replicable(disk: &Disk) -> bool {
     !disk.read_only
 }
@@ -120,7 +120,7 @@ fn top_node_object(disk: &Disk, below: &str) -> QemuObject {
         .with("discard", discard_option(disk.discard))
 }
 
-/// The same for `blockdev-reopen`.
+/// The options of the top node, for `blockdev-reopen`.
 pub(crate) fn top_options(disk: &Disk, below: &str) -> Value {
     top_node_object(disk, below).into_value()
 }
@@ -147,7 +147,7 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> R
         below = Some(layer_node(&disk.name, layer.inode));
     }
     match below.as_deref().filter(|_| !layers.is_empty()) {
-        // It only passes requests on. So everything above keeps this one node, while layers come and go below it.
+        // A pass-through node, so that the nodes above keep the same child while layers are added and removed below it.
         Some(newest) => nodes.push(access.format_node(&disk_node(&disk.name), DiskFormat::Raw, newest, None)),
         None => {
             let file_name = file_node(&disk.name);
@@ -191,7 +191,7 @@ fn l2_cache_bytes(size_mb: u64) -> Option<u64> {
     (needed_bytes > DEFAULT_BYTES).then_some(needed_bytes.min(MAX_BYTES))
 }
 
-/// The nodes of a new layer, which gets its place on top of the others afterwards.
+/// The block nodes of a new layer, which is put on top of the chain afterwards.
 pub(crate) fn layer_nodes(disk: &Disk, layer: &VolumeLayer) -> Result<[Value; 2], PreflightError> {
     Ok(layer_objects(disk, layer, false, None)?.map(QemuObject::into_value))
 }
@@ -211,7 +211,7 @@ pub(crate) fn merge_target_options(
     Ok(format.with("detect-zeroes", zeroes).into_value())
 }
 
-/// The same, and the node above them if the disk can have replicas.
+/// The block nodes of a disk, plus the top node if the disk can have replicas.
 pub(super) fn drive_nodes(
     disk: &Disk,
     field: &str,

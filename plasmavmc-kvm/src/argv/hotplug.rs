@@ -51,7 +51,7 @@ pub fn plug_disk(
     })
 }
 
-/// The block nodes of a disk for another program of QEMU's; the last one, [`super::disk_node`], has its content.
+/// The block nodes of a disk, for another QEMU tool. The last one, [`super::disk_node`], exposes its content.
 pub(crate) fn image_nodes(disk: &Disk, resources: &VmResources) -> Result<Vec<Value>, PreflightError> {
     let nodes = disk_nodes(disk, &format!("disks[{}]", disk.name), resources)?;
     Ok(nodes.into_iter().map(super::option::QemuObject::into_value).collect())

@@ -75,7 +75,7 @@ impl UefiFirmwares {
     }
 }
 
-/// What was prepared on this host for this start.
+/// The host resources that were prepared for this start of the VM.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VmResources {
     /// Every volume, and every file that is a block device. A file that is not listed is a regular file.
@@ -98,15 +98,15 @@ pub struct VmResources {
     pub incoming: Option<IncomingLayout>,
 }
 
-/// What a running QEMU has that its specification does not say. The QEMU that gets its memory must have the same.
+/// Properties of a running QEMU that its specification does not determine. The migration destination must match them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncomingLayout {
-    /// With its version: `q35` means another one in each version of QEMU.
+    /// The versioned machine type: the alias `q35` resolves differently in each version of QEMU.
     pub machine: String,
     /// See [`QemuCapabilities::cpu_model`].
     #[serde(default)]
     pub cpu_model: Option<CpuModel>,
-    /// Devices that were added and removed have left other addresses than a start assigns.
+    /// After hotplug, the addresses differ from those that a fresh start assigns.
     pub slots: PciSlots,
     pub scsi_ids: BTreeMap<ShortName, usize>,
 }
@@ -143,7 +143,7 @@ impl VmResources {
         image.map(|image| image.layers.as_slice()).unwrap_or_default()
     }
 
-    /// The same, with other files for one image: the first one, on the sealed layers that follow it.
+    /// Returns a clone in which the image at `location` has this path and these layers.
     #[must_use]
     pub fn with_files(&self, location: &DiskLocation, path: &Path, layers: &[VolumeLayer]) -> Self {
         let mut resources = self.clone();

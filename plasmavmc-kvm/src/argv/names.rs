@@ -50,7 +50,7 @@ pub(super) fn backing_nodes(disk: &ShortName, layer: usize) -> (String, String) 
     )
 }
 
-/// What the names of all nodes begin with that belong to the layers of a disk.
+/// The common prefix of the node names of a disk's layers.
 pub(crate) fn layer_prefix(disk: &ShortName) -> String {
     format!("l{:08x}", digest(disk.as_str()) >> 32)
 }

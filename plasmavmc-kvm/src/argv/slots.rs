@@ -94,7 +94,7 @@ impl HotplugKind {
         }
     }
 
-    /// The first address, and the number of places.
+    /// The first address, and the number of slots.
     fn range(self, family: MachineFamily) -> (u8, u8) {
         match (family, self) {
             (MachineFamily::Q35, HotplugKind::Nic) => (0x10, 16),
@@ -106,7 +106,7 @@ impl HotplugKind {
 }
 
 impl PciSlots {
-    /// Assigns places to the devices that a VM starts with.
+    /// Assigns slots to the devices that a VM starts with.
     pub(super) fn assign<'a>(
         machine: &MachineType,
         devices: impl IntoIterator<Item = (HotplugKind, &'a ShortName, String)>,
@@ -126,7 +126,7 @@ impl PciSlots {
         Ok(slots)
     }
 
-    /// Assigns a free place to a device: above all others, because a start assigns places in the order of the
+    /// Assigns a free slot to a device: above all others, because a start assigns slots in the order of the
     /// specification, where new devices come last. A guest then finds the device at the same address again.
     pub(super) fn allocate(
         &mut self,
@@ -156,14 +156,14 @@ impl PciSlots {
         Ok(Self::address(machine.family(), kind, index))
     }
 
-    /// Frees the place of a removed device. Does nothing if it has none.
+    /// Frees the slot of a removed device. Does nothing if it has none.
     pub fn release(&mut self, kind: HotplugKind, name: &ShortName) {
         if let Some(taken) = self.taken.get_mut(&kind) {
             taken.retain(|_, holder| holder != name);
         }
     }
 
-    /// The place of the device with this name.
+    /// The address of the device with this name.
     pub(super) fn find(&self, family: MachineFamily, kind: HotplugKind, name: &ShortName) -> Option<PciAddress> {
         let mut taken = self.taken.get(&kind)?.iter();
         let (index, _) = taken.find(|(_, holder)| *holder == name)?;

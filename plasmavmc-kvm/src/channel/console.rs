@@ -79,8 +79,8 @@ impl Console {
         Self::reattach(channel, scrollback_bytes, Box::new(Vec::new))
     }
 
-    /// Attaches to a console that another server was attached to before. `history` is called when QEMU has connected: from
-    /// then on no output is missed, and output from the same moment is shown twice rather than not at all.
+    /// Attaches to a console that another server was attached to before. `history` is called when QEMU has connected:
+    /// from then on no output is missed, and output from the same moment is shown twice rather than not at all.
     pub fn reattach(channel: Channel, scrollback_bytes: usize, history: HistoryLoader) -> Self {
         let scrollback = Arc::new(Mutex::new(Scrollback {
             bytes: VecDeque::new(),
@@ -180,7 +180,7 @@ impl ConsoleWatcher {
     /// The next output; `None` once the console has ended and everything was read. Cancel-safe.
     pub async fn next(&mut self) -> Option<ConsoleChunk> {
         loop {
-            // Before looking, so that output that arrives after the look wakes us up again.
+            // Before reading, so that output that arrives after the read wakes us up again.
             self.end_position.borrow_and_update();
             if let Some(seen) = self.try_next() {
                 return Some(seen);

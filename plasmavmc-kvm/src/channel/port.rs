@@ -12,7 +12,7 @@ use super::outbox::SendOutcome;
 use super::socket::{Listener, SocketError, SocketOwner};
 use super::task::{ChannelCommand, ChannelTask};
 
-/// The number of orders that may wait for the task.
+/// The number of commands that may be queued for the task.
 const QUEUE_CAPACITY: usize = 32;
 /// The longest frame that is sent.
 const MAX_FRAME_BYTES: usize = 8 * 1024 * 1024;

@@ -25,19 +25,13 @@ const BACKLOG: i32 = 4;
 pub enum SocketError {
     #[error("the socket path {path:?} has no file name; specify the path of the socket itself")]
     NoName { path: PathBuf },
-    #[error(
-        "the socket name in {path:?} is too long; the limit is {limit} bytes, excluding the \
-         directory"
-    )]
+    #[error("the socket name in {path:?} is too long; the limit is {limit} bytes, excluding the directory")]
     NameTooLong { path: PathBuf, limit: usize },
     #[error("socket {path:?} not found; its process has not created it yet or has exited")]
     Missing { path: PathBuf },
     #[error("connection to socket {path:?} refused; its process has exited")]
     Refused { path: PathBuf },
-    #[error(
-        "socket {path:?} is not accepting connections; its process is hung, stopped, or serving \
-         another client"
-    )]
+    #[error("socket {path:?} is not accepting connections; its process is hung, stopped, or serving another client")]
     NotAccepting { path: PathBuf },
     #[error("{path:?} already exists and is not a socket; move it away")]
     NotASocket { path: PathBuf },

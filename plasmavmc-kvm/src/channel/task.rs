@@ -1,6 +1,6 @@
 //! The task that owns a channel's listener and its session.
 //!
-//! Must never: wait for anything except sockets, orders and the next deadline.
+//! Must never: wait for anything except sockets, commands and the next deadline.
 
 use std::io;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use super::port::ChannelState;
 use super::socket::Listener;
 
 const READ_BYTES: usize = 64 * 1024;
-/// The maximum number of consecutive reads before the task checks orders and deadlines again.
+/// The maximum number of consecutive reads before the task checks commands and deadlines again.
 const MAX_CONSECUTIVE_READS: usize = 16;
 /// A process without free descriptors cannot accept; it must pause before it tries again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Orders from the channel's handles to the task.
+/// Commands from the channel's handles to the task.
 pub(super) enum ChannelCommand {
     Send {
         frame: Vec<u8>,
@@ -150,7 +150,7 @@ impl ChannelTask {
         }
     }
 
-    /// Reads the available data, up to the limit of one turn.
+    /// Reads the available data, with at most `MAX_CONSECUTIVE_READS` reads.
     fn drain(&mut self) -> StreamState {
         let Some(session) = &self.session else {
             return StreamState::Open;

@@ -1,9 +1,9 @@
-//! Makes findings of what a guest says about itself.
+//! Turns the output of the guest's health script into findings.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What it takes to control a guest.
+/// A component that is needed to control a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GuestComponent {
     /// The virtio port of the agent, opened by a program in the guest.
@@ -52,7 +52,7 @@ impl GuestProblem {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ComponentHealth {
     Healthy,
-    /// Nobody can tell, for this reason.
+    /// Cannot be determined, for this reason.
     Unknown(GuestProblem),
     Broken(GuestProblem),
 }
@@ -104,7 +104,7 @@ impl GuestHealthReport {
     }
 }
 
-/// Why an agent is silent, as far as it shows from outside.
+/// Why an agent does not respond, as far as the host can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnresponsiveReason {
     /// The guest does not execute.
@@ -176,7 +176,7 @@ pub fn exec_blocked(can_shut_down: bool) -> GuestHealthReport {
     partial_report(&unknown, can_shut_down)
 }
 
-/// The agent answers, but the script did not come to its end.
+/// The agent answers, but the script did not finish.
 pub fn script_failed(why: &str, can_shut_down: bool) -> GuestHealthReport {
     partial_report(&GuestProblem::new(why, "try again in a moment"), can_shut_down)
 }
@@ -229,7 +229,7 @@ impl ScriptOutput {
                 .take(MAX_VALUE_CHARS)
                 .collect();
             match name {
-                // People copy a command with it into a shell.
+                // Sanitized, because users paste a command with this name into a shell.
                 "failed" => {
                     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
                     report.failed_units.push(value.replace(|c| !is_plain(c), "_"));
@@ -245,7 +245,7 @@ impl ScriptOutput {
     }
 }
 
-/// Judges a guest whose agent runs programs.
+/// Evaluates the health of a guest whose agent can run programs.
 pub fn evaluate(vm: &str, report: &ScriptOutput, can_shut_down: bool) -> GuestHealthReport {
     let mut repairs = Vec::new();
     let findings = [
@@ -303,8 +303,7 @@ fn check_service(vm: &str, report: &ScriptOutput, repairs: &mut Vec<GuestRepair>
         }
         _ if report.get("running").is_empty() => {
             return ComponentHealth::Broken(GuestProblem::new(
-                "the running agent was not started by its service, so it might not start at the \
-                 next boot",
+                "the running agent was not started by its service, so it might not start at the next boot",
                 "stop this agent in the guest and run 'systemctl start qemu-guest-agent'",
             ));
         }
@@ -335,8 +334,7 @@ fn check_shutdown(
     }
     if report.get("shutdown") == "unsure" {
         return ComponentHealth::Unknown(GuestProblem::new(
-            "/sbin/shutdown was not found in the guest, and only newer agents use /sbin/poweroff \
-             instead",
+            "/sbin/shutdown was not found in the guest, and only newer agents use /sbin/poweroff instead",
             "",
         ));
     }

@@ -1,4 +1,4 @@
-//! Copies of files into and out of a guest. A new file gets its name only once it is complete.
+//! Copies files into and out of a guest. A new file gets its final name only once it is complete.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ pub struct GuestFileInfo {
     pub bytes: u64,
 }
 
-/// Looks at a file before it is read. The agent would wait for a pipe, a device or the kernel, and answer nobody
-/// else.
+/// Checks a file before it is read. The agent would block on a pipe, a device or a kernel file, and answer no other
+/// command.
 pub async fn stat(agent: &QgaClient, path: &str) -> Result<GuestFileInfo, GuestFileError> {
     let output = run_step(agent, FILE_SCRIPT, path, &["look", path], SCRIPT_TIMEOUT).await?;
     let found = output.trim().split_once(' ').and_then(|(mode, bytes)| {
@@ -124,7 +124,7 @@ fn refused(path: &str, reason: &str) -> GuestFileError {
     }
 }
 
-/// Takes a step of a script about the file at `path`, and returns what it prints.
+/// Runs one step of a script for the file at `path`, and returns its output.
 pub(super) async fn run_step(
     agent: &QgaClient,
     script: &str,

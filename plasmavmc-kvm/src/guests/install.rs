@@ -23,7 +23,7 @@ use crate::qga::QgaError;
 
 const INSTALL_SCRIPT: &str = include_str!("install.sh");
 const UNIT: &str = include_str!("plasmavmc-agent.service");
-/// The script moves the program from here. What an interrupted copy leaves in this directory ends with the boot.
+/// The script moves the program from here. Leftovers of an interrupted upload disappear at the next boot.
 const UPLOAD_PATH: &str = "/run/plasmavmc-agent";
 const PROGRAM: &str = "/usr/local/sbin/plasmavmc-agent";
 /// Small, so that other commands for the guest agent wait only briefly.
@@ -36,8 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const SERVICE_DISABLED: InstallOutcome = InstallOutcome::Skipped("the service is masked or disabled in the guest");
 const NO_SYSTEMD: InstallOutcome = InstallOutcome::Skipped(
-    "the guest has no systemd. Copy /usr/share/plasmavmc/guest/plasmavmc-agent from a host and \
-     run it in the guest",
+    "the guest has no systemd. Copy /usr/share/plasmavmc/guest/plasmavmc-agent from a host and run it in the guest",
 );
 const EXEC_BLOCKED: InstallOutcome = InstallOutcome::Skipped("the QEMU guest agent is not allowed to run programs");
 
@@ -82,7 +81,7 @@ pub enum InstallError {
     NoReport,
 }
 
-/// What an installation has to do, judged by what the guest says. `reports`: its agent has reported recently.
+/// Decides from the script's output what an installation has to do. `reports`: the agent has reported recently.
 fn plan_install(output: &ScriptOutput, sha256: &str, reports: bool) -> InstallOutcome {
     let is_declined = matches!(output.get("enabled"), "disabled" | "masked" | "masked-runtime");
     match output.get("sha256") {

@@ -1,7 +1,6 @@
-//! Whether a guest can be controlled, and what can be repaired through its agent; copies of its files; the
-//! installation of plasmavmc-agent.
+//! Guest health checks and repairs through the guest agent, file transfer, and the installation of plasmavmc-agent.
 //!
-//! One short script in the guest says all of it. `judge` makes findings of its output, without a guest.
+//! One short script in the guest collects the data. `judge` turns its output into findings, and needs no guest.
 //!
 //! Must never: change anything in a guest during a check; wait for a silent agent longer than [`AGENT_TIMEOUT`].
 
@@ -64,7 +63,7 @@ pub async fn repair(machine: &Machine) -> (Vec<String>, GuestHealthReport) {
     let mut health = check(machine).await;
     for _ in 0..MAX_REPAIR_ROUNDS {
         let mut has_changed = false;
-        // What is needed again was of no use.
+        // A repair that is needed again did not help.
         let is_new = |repair: &&GuestRepair| !repaired.contains(&repair.message);
         let repairs: Vec<GuestRepair> = health.repairs.iter().filter(is_new).cloned().collect();
         for repair in repairs {
@@ -96,7 +95,7 @@ pub async fn shutdown_blocker(machine: &Machine, known: Option<&GuestHealthRepor
     check(machine).await.problem(GuestComponent::Shutdown).cloned()
 }
 
-/// Why an agent does not answer, as far as it shows from outside. Nothing is asked.
+/// Why an agent does not respond, as far as the host can see. Does not contact the agent.
 pub fn diagnose_unresponsive(machine: &Machine) -> GuestProblem {
     diagnose::describe_unresponsive(&vm_name(machine), unresponsive_reason(machine))
 }

@@ -1,4 +1,4 @@
-//! Everything that the guest of a disk sees, from all images that the disk is a clone of.
+//! The guest-visible content of a disk, including its backing chain.
 
 use std::path::Path;
 
@@ -28,7 +28,7 @@ impl QemuImg {
     ) -> Result<DiskContent, PreflightError> {
         let (path, _) = resources.resolve(field, &disk.location)?;
         let size_bytes = virtual_size(field, path, disk.format, false).await?.bytes;
-        // A disk whose wanted size has increased grows only at the next start of its VM.
+        // A disk whose desired size has increased grows only at the next start of its VM.
         let found = Disk {
             size_mb: size_bytes.div_ceil(1 << 20),
             read_only: true,

@@ -61,18 +61,18 @@ impl UefiFirmware {
     }
 }
 
-/// What was found in place of a VM's own UEFI variables.
+/// The outcome of preparing a VM's own UEFI variables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UefiVarsOutcome {
     Kept,
-    /// None, so it got new ones.
+    /// There were none, so they were created from the template.
     New,
     /// Those of firmware with another layout, which this firmware would erase.
     Incompatible,
 }
 
 /// Creates the VM's copy of the firmware's variables, if it has none yet. An existing copy is kept: it holds the
-/// guest's boot entries. `earlier` are the places from which it is moved, if it is there.
+/// guest's boot entries. `earlier` lists former paths, from which an existing copy is moved.
 pub async fn ensure_uefi_vars(
     firmware: &UefiFirmware,
     copy: &Path,
@@ -103,7 +103,7 @@ pub async fn ensure_uefi_vars(
                 copy_or_move(path, copy, true).await?;
                 return Ok(UefiVarsOutcome::Kept);
             }
-            // New ones would replace these for good, because nobody looks here again.
+            // New variables would replace these permanently, because this path is never checked again.
             Err(reason @ (PreflightReason::InUse { .. } | PreflightReason::StorageHangs { .. })) => {
                 return Err(refuse(reason));
             }

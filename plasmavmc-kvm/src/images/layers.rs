@@ -22,7 +22,7 @@ use crate::argv::VolumeLayer;
 pub const LAYER: &str = ".layer-";
 pub const OVERLAY: &str = ".overlay-";
 pub const NEXT: &str = ".next-";
-/// A header that leads back to itself ends here.
+/// Also ends a chain that has a cycle.
 pub const MAX_LAYERS: usize = 64;
 const TAG_BYTES: std::ops::RangeInclusive<usize> = 32..=33;
 
@@ -118,7 +118,7 @@ pub fn remove_unused(volume: &Path) -> io::Result<()> {
     unused.try_for_each(|file| remove(file))
 }
 
-/// Gives a file a second name, unless that exists.
+/// Creates a hard link, unless `to` exists.
 pub fn link(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -126,7 +126,7 @@ pub fn link(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes the layers of one volume those of another one as well, and returns them.
+/// Hard-links the layers of one volume to another volume, and returns them.
 pub fn link_layers(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     let layers = list(from, LAYER)?;
     for layer in &layers {

@@ -111,8 +111,8 @@ pub fn backing_name(image: &Path) -> std::io::Result<Option<String>> {
     Ok(read_header(image)?.and_then(|header| header.backing))
 }
 
-/// The size that the guest of a disk sees. Only for people, because the guest of a raw disk can write a header that
-/// lies. Accesses the file, so it may hang with its storage.
+/// The virtual size of a disk. For display only, because the guest of a raw disk can forge a header. Accesses the file,
+/// so it may hang with its storage.
 pub fn display_size(image: &Path) -> std::io::Result<u64> {
     match read_header(image)? {
         Some(header) => Ok(header.size_bytes),
@@ -120,7 +120,7 @@ pub fn display_size(image: &Path) -> std::io::Result<u64> {
     }
 }
 
-/// The header of a qcow2 image; `None`: the file is none.
+/// The header of a qcow2 image; `None` if the file is not qcow2.
 fn read_header(image: &Path) -> std::io::Result<Option<header::Qcow2Header>> {
     let header = header::Qcow2Header::read(&read_head(image)?).transpose();
     header.map_err(|problem| std::io::Error::new(std::io::ErrorKind::InvalidData, problem))

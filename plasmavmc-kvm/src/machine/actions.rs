@@ -15,7 +15,7 @@ use crate::runtime::RuntimeDirectory;
 
 /// A guest that is still booting does not notice its power button, so it is pressed again.
 const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(5);
-/// A change of replicas takes some of these.
+/// A replica change lasts a few of these intervals.
 const PAUSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Lets the guest execute, for the first time or again.
@@ -45,8 +45,8 @@ async fn announce(context: &MachineContext, action: MachineAction) {
     }
 }
 
-/// A guest that stands still for a change of its replicas, or after a failed write, is about to be resumed. That would
-/// undo the pause, so this waits until it executes again.
+/// A guest that is paused for a replica change, or after a failed write, is about to be resumed. That would undo this
+/// pause, so wait until it runs again.
 pub async fn pause(context: &MachineContext, directory: &RuntimeDirectory) -> Result<(), MachineError> {
     let (qmp, deadline) = (
         context.qmp(MachineAction::Pause)?,

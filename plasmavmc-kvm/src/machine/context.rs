@@ -117,7 +117,7 @@ impl MachineContext {
         Ok(())
     }
 
-    /// Waits until the machine's state is as wanted. Returns false after the timeout.
+    /// Waits until the machine's state meets the condition. Returns false after the timeout.
     pub async fn wait_until(&self, timeout: Duration, condition: impl FnMut(&MachineState) -> bool) -> bool {
         let mut state = self.state.clone();
         matches!(

@@ -105,14 +105,14 @@ async fn change_devices(
     editor: &mut RecordEditor,
     plug: HotplugCommand,
 ) -> Result<(), MachineError> {
-    // Whoever merges layers sees this action, and gives way.
+    // A running layer merge sees this action, and yields.
     let changing = tokio::time::timeout(timeouts::DISK_COMMAND, context.channels.change_lock.lock()).await;
     let _changing = changing.map_err(|_| MachineError::InvalidState {
         action: MachineAction::Devices,
         reason: super::PhaseError::WaitingForDisk,
     })?;
     if let HotplugCommand::RemoveDisk { name } | HotplugCommand::ResizeDisk { name, .. } = &plug {
-        // An earlier server may have left one.
+        // An earlier server may have left a merge running.
         crate::layers::cancel_merge(context.qmp(MachineAction::Devices)?, name).await?;
     }
     match plug {

@@ -30,9 +30,8 @@ pub enum MachineError {
     Aborted { action: MachineAction },
     /// The action was not begun.
     #[error(
-        "{action} requires the guest agent, which is not responding: check that it is running in \
-         the guest. If the guest hangs, 'plasmavmc vm reset' restarts it. Or use force, or set \
-         the VM's agent policy to none"
+        "{action} requires the guest agent, which is not responding: check that it is running in the guest. If the \
+         guest hangs, 'plasmavmc vm reset' restarts it. Or use force, or set the VM's agent policy to none"
     )]
     AgentUnresponsive {
         action: MachineAction,

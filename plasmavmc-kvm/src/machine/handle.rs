@@ -51,13 +51,13 @@ pub(super) enum MachineCommand {
     SetLeased(bool),
     /// The guard has resumed the process: let its guest continue.
     Thaw,
-    /// Lend the monitor.
+    /// Returns a handle of the QMP monitor.
     GetMonitor,
     /// Detach from the process, which keeps running.
     Close,
 }
 
-/// A change of devices. A limited disk or card is the one of the same name.
+/// A change of devices. Limits apply to the existing disk or card with the same name.
 #[derive(Debug)]
 pub enum HotplugCommand {
     AddDisk { disk: Disk, images: Vec<ResolvedImage> },
@@ -118,7 +118,7 @@ pub struct Machine {
     pub(super) requests: mpsc::Sender<MachineRequest>,
     pub(super) state: watch::Receiver<MachineState>,
     pub(super) channels: Arc<GuestChannels>,
-    /// `None`: the one at its start.
+    /// `None`: the policy that the VM was started with.
     pub(super) policy: Option<AgentPolicy>,
 }
 
@@ -149,8 +149,8 @@ impl Machine {
         &self.channels
     }
 
-    /// Keeps QEMU from ending for some seconds after its guest has powered off, or until the result is dropped. `None`:
-    /// somebody else does.
+    /// Delays QEMU's exit after its guest has powered off, for some seconds or until the result is dropped. `None`:
+    /// another caller already holds this lock.
     pub fn delay_exit(&self) -> Option<OwnedMutexGuard<()>> {
         Arc::clone(&self.channels.exit_lock).try_lock_owned().ok()
     }

@@ -44,7 +44,7 @@ pub async fn add_disk(
     }
 }
 
-/// Gives a disk the limits of `desired`, which has the same name.
+/// Applies the limits of `desired` to the disk with the same name.
 pub async fn limit_disk(
     context: &MachineContext,
     editor: &mut RecordEditor,
@@ -64,7 +64,7 @@ pub async fn limit_disk(
     editor.write()
 }
 
-/// Notes the limit of a network card, which the host enforces.
+/// Records the limit of a network card, which the host enforces.
 pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), MachineError> {
     editor.edit(|fields| {
         for nic in fields.nics.iter_mut().filter(|nic| nic.name == desired.name) {
@@ -74,7 +74,7 @@ pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), 
     editor.write()
 }
 
-/// Notes the ports at which the VM accepts connections. The host enforces this, too.
+/// Records the ports at which the VM accepts connections. The host enforces this, too.
 pub fn record_allowed_ports(editor: &mut RecordEditor, ports: Option<AllowedPorts>) -> Result<(), MachineError> {
     editor.edit(|fields| fields.allowed_ports = ports)?;
     editor.write()

@@ -5,10 +5,10 @@
 //!   source        describe ------------------> send --------------------> killed, or stay
 //!   destination            launch -> receive --------> has the memory --> arrive, or killed
 //! ```
-//! Only the success of [`Machine::send`] proves that the destination has everything. After a failure, QEMU lets the guest
-//! go on by itself, unless it had finished just then.
+//! Only the success of [`Machine::send`] proves that the destination has everything. After a failure, QEMU resumes the
+//! guest by itself, unless it had finished just then.
 //!
-//! Must never: let a guest go on because of what a QEMU reports. The caller knows which of the two owns it.
+//! Must never: resume a guest because of what a QEMU reports. The caller knows which of the two owns it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -41,7 +41,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// memory too fast for that, the limit doubles every few passes, up to the second.
 const DOWNTIME_RANGE_MS: [u64; 2] = [30, 1920];
 const PASSES_PER_LIMIT: u64 = 2;
-/// With the longest pause, while QEMU slows the guest down more and more.
+/// The passes allowed at the maximum downtime, while QEMU throttles the guest more and more.
 const LAST_PASSES: u64 = 10;
 
 /// What another host has to know to start a QEMU that can take the memory of this one.
@@ -66,8 +66,7 @@ impl MachineDescription {
         if self.vendor != other.vendor {
             let (from, to) = (&self.vendor, &other.vendor);
             return Some(format!(
-                "the CPU vendors differ ({from} and {to}), which could crash the guest: migrate \
-                 it with --cold"
+                "the CPU vendors differ ({from} and {to}), which could crash the guest: migrate it with --cold"
             ));
         }
         let lacking = self.features.iter().filter_map(|(word, bits)| {
@@ -98,9 +97,9 @@ pub struct MigrationStats {
     pub sent_mb: u64,
     pub remaining_mb: u64,
     pub rate_mb: u64,
-    /// How often QEMU has looked for what the guest has changed.
+    /// How often QEMU has scanned for dirty pages.
     pub passes: u64,
-    /// How long the guest would stand still if the rest were sent now.
+    /// The expected downtime if the rest were sent now.
     pub expected_pause_ms: u64,
 }
 
@@ -117,7 +116,7 @@ impl Machine {
     /// Waits for a short action first, such as a screenshot.
     async fn migrate(&self, step: MigrationCommand) -> Result<ActionOutput, MachineError> {
         let mut state = self.state();
-        // If it stays busy, the order says with what.
+        // If it stays busy, the request fails with the name of the running action.
         let _ = timeout(timeouts::COMMAND, state.wait_for(|state| state.action.is_none())).await;
         self.request(MachineCommand::Migrate(step)).await
     }
@@ -133,17 +132,17 @@ impl Machine {
         self.migrate(MigrationCommand::Receive(socket)).await.map(drop)
     }
 
-    /// Returns when the other QEMU has all memory. The guest stands still then, and its disks are flushed and unlocked.
+    /// Returns when the other QEMU has all memory. The guest is paused then, and its disks are flushed and unlocked.
     pub async fn send(&self, outgoing: OutgoingMigration) -> Result<(), MachineError> {
         self.migrate(MigrationCommand::Send(outgoing)).await.map(drop)
     }
 
-    /// Lets a guest go on whose memory was received.
+    /// Resumes a guest whose memory was received.
     pub async fn resume_destination(&self) -> Result<(), MachineError> {
         self.migrate(MigrationCommand::ResumeDestination).await.map(drop)
     }
 
-    /// Lets a guest go on whose memory was sent.
+    /// Resumes a guest whose memory was sent.
     pub async fn resume_source(&self) -> Result<(), MachineError> {
         self.migrate(MigrationCommand::ResumeSource).await.map(drop)
     }
@@ -259,8 +258,7 @@ async fn monitor_progress(
                 let detail = answer["error-desc"].as_str().map(|detail| format!(" (QEMU: {detail})"));
                 let detail = detail.unwrap_or_default();
                 return failed(format!(
-                    "the connection between the hosts was lost, or one of them aborted the \
-                     migration{detail}"
+                    "the connection between the hosts was lost, or one of them aborted the migration{detail}"
                 ));
             }
             _ => {}
@@ -318,7 +316,7 @@ impl MigrationStats {
     }
 }
 
-/// How long the guest may stand still, and up to which pass.
+/// The allowed downtime, and up to which pass it applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DowntimeLimit {
     ms: u64,
@@ -351,7 +349,7 @@ impl DowntimeLimit {
     }
 }
 
-/// Says `cont` to a QEMU that is in this state once its migration is over.
+/// Sends `cont` if QEMU is in the expected state after its migration.
 async fn resume_guest(context: &MachineContext, expected: QemuRunState) -> Result<(), MachineError> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(2);
     let qmp = context.qmp(MachineAction::Migrate)?;

@@ -167,7 +167,7 @@ fn check_resumable(cause: PauseCause) -> Result<(), PhaseError> {
     }
 }
 
-/// The phase of a machine after a signal.
+/// The phase of a machine after an event.
 pub fn next_phase(phase: QemuPhase, signal: &PhaseEvent) -> QemuPhase {
     match (phase, signal) {
         (QemuPhase::Gone(cause), _) => QemuPhase::Gone(cause),
@@ -197,7 +197,7 @@ fn idle_phase(phase: QemuPhase, state: &QemuRunState) -> QemuPhase {
     match (state.vm_state(), phase) {
         (VmState::Running, _) => QemuPhase::Running,
         (VmState::Migrating, _) if *state == QemuRunState::InMigrate => QemuPhase::Prepared,
-        // Its guest goes on in a moment, here or on another host.
+        // Its guest resumes in a moment, here or on another host.
         (VmState::Migrating, QemuPhase::Unreachable) => QemuPhase::Running,
         // After a reset, QEMU reports a paused VM as if it had never run: it waits for a resume. A server that finds it
         // in this state after a restart cannot distinguish it from a prepared one, and does not need to.

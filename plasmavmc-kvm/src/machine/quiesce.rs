@@ -1,6 +1,6 @@
-//! Keeps a guest still while its disks are sealed: its file systems frozen, and for replicas its processors stopped.
+//! Quiesces a guest while its disks are sealed: freezes its file systems, and pauses its vCPUs if it has replicas.
 //!
-//! Both leave a mark in the runtime directory first, so that the next server can let the guest go on.
+//! Both first create a marker in the runtime directory, so that the next server can resume the guest.
 //!
 //! Must never: resume a guest that somebody else has paused or frozen.
 
@@ -98,7 +98,7 @@ impl Machine {
             return Ok(None);
         }
         let events = qmp.events();
-        // If it fails, the guest does not stand still, or `resume` sees why.
+        // If this fails, the guest is not paused, or `resume` sees why.
         let stopped = qmp.execute_raw("stop", json!({}), timeouts::DISK_COMMAND).await;
         let halted = HaltedGuest {
             machine: self.clone(),
@@ -115,14 +115,15 @@ impl Machine {
 }
 
 impl HaltedGuest {
-    /// Lets the guest go on. Returns whether it has stood still all the time, with all its writes done.
+    /// Resumes the guest. Returns whether it stayed paused the whole time, with all its writes done.
     pub async fn resume(mut self) -> Result<bool, MachineError> {
         let is_paused = query_status(&self.qmp, timeouts::DISK_COMMAND).await? == QemuRunState::Paused;
         let mut stayed_paused = is_paused;
         while let Some(Ok(event)) = futures::FutureExt::now_or_never(self.events.next()) {
             stayed_paused &= !matches!(event.name.as_str(), "RESUME" | "BLOCK_IO_ERROR");
         }
-        // The mark of a guest that was frozen meanwhile stays, and the keeper of its copies resumes it after the thaw.
+        // If the guest was frozen meanwhile, the marker stays, and the keeper of its replicas resumes it after the
+        // thaw.
         if self.paused_by_us && !self.machine.state.borrow().frozen {
             if is_paused {
                 self.qmp.execute_raw("cont", json!({}), timeouts::COMMAND).await?;

@@ -20,7 +20,7 @@ use crate::guard_client::ProcessHandle;
 use crate::qmp::{ConnectError, EventsError, QmpConnection, QmpError, QmpEvent};
 use crate::runtime::{RuntimeDirectory, StartRecord, file};
 
-/// Orders that may wait while the task handles another.
+/// Requests that may be queued while the task handles another.
 const QUEUE_CAPACITY: usize = 16;
 
 /// The connection to QEMU's monitor.
@@ -246,7 +246,7 @@ impl MachineTask {
         if std::mem::take(&mut self.is_outdated) {
             self.refresh_status();
         } else if state != QemuRunState::Paused || !self.directory.is_marked_halted() {
-            // The milliseconds in which a replica joins or leaves are no pause that anybody should see.
+            // The brief pause in which a replica joins or leaves is not reported.
             self.set_run_state(state);
         }
     }

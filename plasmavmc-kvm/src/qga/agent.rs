@@ -139,10 +139,7 @@ impl QgaClient {
         if !is_sendable || bytes > MAX_COMMAND_BYTES {
             return Err(QgaError::BadArguments {
                 command: command.to_owned(),
-                problem: format!(
-                    "{bytes} bytes of JSON; expected an object of at most {MAX_COMMAND_BYTES} \
-                     bytes"
-                ),
+                problem: format!("{bytes} bytes of JSON; expected an object of at most {MAX_COMMAND_BYTES} bytes"),
             });
         }
         let timeout = whole_milliseconds(timeout);

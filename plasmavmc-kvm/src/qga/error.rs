@@ -13,8 +13,7 @@ pub enum QgaError {
     NotConnected { vm: String },
     /// Certainly not executed.
     #[error(
-        "the guest agent of {vm} did not respond within {:.2} s; check that qemu-guest-agent is \
-         running in the guest",
+        "the guest agent of {vm} did not respond within {:.2} s; check that qemu-guest-agent is running in the guest",
         after.as_secs_f32()
     )]
     Unresponsive { vm: String, after: Duration },
@@ -36,8 +35,7 @@ pub enum QgaError {
     },
     /// It may have been executed.
     #[error(
-        "the connection to the guest agent of {vm} was lost during {command}; the command might \
-         have been executed"
+        "the connection to the guest agent of {vm} was lost during {command}; the command might have been executed"
     )]
     Interrupted { vm: String, command: String },
     /// Certainly not executed.
@@ -75,10 +73,7 @@ pub enum QgaError {
         after: Duration,
     },
     /// The program was started, but the agent does not report how it ended.
-    #[error(
-        "the program {path:?} in {vm} was started as process {pid}, but its result is unknown: \
-         {source}"
-    )]
+    #[error("the program {path:?} in {vm} was started as process {pid}, but its result is unknown: {source}")]
     ResultUnknown {
         vm: String,
         path: String,

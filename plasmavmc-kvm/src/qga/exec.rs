@@ -77,7 +77,7 @@ struct ExecStatusReply {
 /// The interval between two polls: short at first, since most programs end quickly.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// For one answer, with all output. An agent that was restarted owes none, and nobody else gets a turn while this waits.
+/// For one response, with all output. A restarted agent never sends it, and other commands are blocked meanwhile.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl GuestExec {

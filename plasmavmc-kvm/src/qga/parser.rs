@@ -39,7 +39,7 @@ pub(super) enum AgentReply {
 pub(super) struct ResponseParser {
     phase: ParserState,
     line: ResponseLine,
-    /// The line began with a mark.
+    /// The line began with the delimiter.
     is_delimited: bool,
     /// The line cannot be parsed: it is too long, or its beginning is missing.
     is_corrupt: bool,
@@ -148,7 +148,7 @@ impl ResponseParser {
             ParserState::Idle => return None,
             ParserState::Syncing { id } if self.is_delimited && echoes(id, &answer) => AgentReply::Synced,
             ParserState::Syncing { .. } => return None,
-            // A marked line is the echo of an earlier sync, whatever else it contains.
+            // A delimited line is the echo of an earlier sync, whatever else it contains.
             ParserState::AwaitingResponse | ParserState::Confirming { .. } if self.is_delimited => return None,
             ParserState::Confirming { id } if echoes(id, &answer) => AgentReply::Confirmed,
             ParserState::AwaitingResponse | ParserState::Confirming { .. } => {

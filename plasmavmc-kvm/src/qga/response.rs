@@ -2,7 +2,7 @@
 //!
 //! A parsed value takes over a hundred times the memory of its text, so the values are counted before anything is parsed.
 
-/// The most that one answer may contain.
+/// The size limits of one response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ResponseLimit {
     pub bytes: usize,
@@ -33,7 +33,7 @@ impl ResponseLimit {
         }
     }
 
-    /// For the status of a program. One byte more than is wanted of each stream arrives, to show that there was more.
+    /// For the status of a program. Allows one extra byte of each stream, to detect truncation.
     pub fn for_output(output_bytes: usize) -> Self {
         let base64_bytes = (output_bytes / 3 + 1) * 4;
         let string_bytes = base64_bytes.max(Self::SMALL.bytes);

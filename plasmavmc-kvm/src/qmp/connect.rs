@@ -66,12 +66,12 @@ pub struct QmpConnection {
     pub events: QmpEvents,
 }
 
-/// Connects to the monitor at `path`, reads the greeting, and ends the negotiation. `timeout` covers all of this.
+/// Connects to the monitor at `path`, reads the greeting, and negotiates capabilities. `timeout` covers all of this.
 pub async fn connect(path: &Path, timeout: Duration) -> Result<QmpConnection, ConnectError> {
     negotiate(path, json!({}), timeout).await
 }
 
-/// The same, for a connection that can also send urgent commands.
+/// Like [`connect`], with out-of-band commands enabled.
 pub async fn connect_oob(path: &Path, timeout: Duration) -> Result<QmpConnection, ConnectError> {
     negotiate(path, json!({ "enable": ["oob"] }), timeout).await
 }

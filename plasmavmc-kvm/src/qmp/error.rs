@@ -35,10 +35,7 @@ pub enum QmpError {
     #[error("QEMU did not respond to {command} within {} s; the command might still complete", after.as_secs_f32())]
     TimedOut { command: String, after: Duration },
     /// It may have been executed.
-    #[error(
-        "the connection closed before QEMU responded to {command}, which might have been \
-         executed: {reason}"
-    )]
+    #[error("the connection closed before QEMU responded to {command}, which might have been executed: {reason}")]
     Interrupted { command: String, reason: Arc<CloseReason> },
     /// Certainly not executed.
     #[error("{command} was not sent: {reason}")]

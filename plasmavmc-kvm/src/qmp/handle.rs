@@ -41,8 +41,7 @@ impl Qmp {
         self.send(command, arguments, None, false, timeout).await
     }
 
-    /// Executes one of the few commands that do not wait for others, on a connection of
-    /// [`connect_oob`](super::connect_oob).
+    /// Executes an out-of-band command, on a connection of [`connect_oob`](super::connect_oob).
     pub async fn execute_oob(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
         self.send(command, arguments, None, true, timeout).await
     }

@@ -31,7 +31,7 @@ pub(super) struct SessionRequest<T> {
     /// An object, or null for none.
     pub arguments: Value,
     pub fd: Option<OwnedFd>,
-    /// QEMU executes it at once, even while it is busy with others.
+    /// Out of band: QEMU executes it at once, even while it is busy with others.
     pub is_oob: bool,
     pub deadline: Instant,
     /// Returned with the outcome.

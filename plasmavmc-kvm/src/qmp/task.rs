@@ -24,7 +24,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// The maximum number of consecutive reads before the task checks deadlines and new commands again.
 const MAX_CONSECUTIVE_READS: usize = 16;
 
-/// Orders from the handles to the task.
+/// Requests from the handles to the task.
 pub(super) enum QmpRequest {
     Execute(QmpCommand),
     Close,

@@ -15,7 +15,7 @@ use crate::qmp::QmpError;
 
 /// After this time, QEMU's main loop counts as blocked.
 const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
-/// If it has not answered so long after a cut, it waits for another disk. The guest waits this long for each disk.
+/// If QEMU has not answered this long after a yank, it waits for another disk. The guest waits this long for each disk.
 const YANK_WAKE_UP_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl Replication {
@@ -37,8 +37,8 @@ impl Replication {
         }
     }
 
-    /// Pauses the guest, and takes all other replicas out, whether they answer or not. It must be recorded before that
-    /// they do not count any more: writes that have failed are repeated without them. If this fails, call it again.
+    /// Pauses the guest, and removes all other replicas, whether they respond or not. They must already be recorded as
+    /// out of sync: failed writes are retried without them. If this fails, call it again.
     pub async fn leave(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.disconnect_others(staying).await?;
         self.stop_export().await?;
@@ -68,7 +68,7 @@ impl Replication {
         self.directory.join(file::HALTED).symlink_metadata().is_ok()
     }
 
-    /// Lets a guest go on that a change or a failed write has paused, if its writes reach exactly these replicas.
+    /// Resumes a guest that a change or a failed write has paused, if its writes reach exactly these replicas.
     pub async fn resume(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.check_members(members).await?;
         let is_halted = self.is_halted();
@@ -111,7 +111,7 @@ impl Replication {
         self.yank_nodes(&self.replica_nodes(replicas)).await
     }
 
-    /// The same for all but these, also for those that the caller does not know.
+    /// Disconnects all replicas but these, including those that the caller does not know.
     async fn disconnect_others(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
         let staying = self.replica_nodes(staying);
         let connections = self.qmp.execute_oob("query-yank", json!({}), COMMAND_TIMEOUT).await?;
@@ -154,8 +154,8 @@ impl Replication {
             .to_owned())
     }
 
-    /// The commands that make these replicas the members of each set, from whatever an earlier change has left. The
-    /// guest must stand still when they are executed.
+    /// The commands that make these replicas the members of each quorum node, from whatever state an earlier change has
+    /// left. The guest must be paused when they are executed.
     async fn plan(&self, replicas: &[ReplicaName]) -> Result<Vec<QmpBatch>, ReplicationError> {
         let graph = self.graph().await?;
         let nodes = self.nodes().await?;
@@ -189,7 +189,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Some distributions leave sets out of their QEMU. Better to learn it before the guest is paused.
+    /// Some distributions build QEMU without the quorum driver. Better to learn it before the guest is paused.
     async fn check_quorum_driver(&self) -> Result<(), ReplicationError> {
         const TRIAL: &str = "trial";
         let member = json!({ "driver": "blkdebug", "image": { "driver": "null-co" } });
@@ -218,7 +218,7 @@ fn plan_disk(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[Strin
         if !is_replica(member) {
             placeholders.extend((*member != disk_node(&disk.name)).then(|| member.clone()));
         } else if !replicas.contains(member) {
-            // QEMU flushes a set before it lets go of it, and this one may not answer.
+            // QEMU flushes a quorum node before it releases it, and this replica may not respond.
             let stand_in = placeholder_node(member);
             add_failing(&mut commands, &stand_in);
             if !members.iter().any(|(_, member)| *member == stand_in) {
@@ -228,7 +228,7 @@ fn plan_disk(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[Strin
             placeholders.insert(stand_in);
         }
     }
-    // A set accepts only members that nobody else writes to.
+    // A quorum node accepts only children that nobody else writes to.
     add_failing(&mut commands, &hold);
     commands.push(set_top_child(disk, &hold));
     if graph.has(&set) {

@@ -50,7 +50,7 @@ impl BlockGraph {
         self.nodes.keys().filter(move |node| !is_used(node))
     }
 
-    /// The members of the set of a disk, with their roles; nothing if it has no set.
+    /// The children of a disk's quorum node, with their roles; empty if it has no quorum node.
     pub fn quorum_children(&self, disk: &Disk) -> &[(String, String)] {
         self.nodes
             .get(&quorum_node(disk))
@@ -58,7 +58,7 @@ impl BlockGraph {
             .unwrap_or_default()
     }
 
-    /// What the guest's reads and writes of this disk reach: the disk, or the members of its set.
+    /// What the guest's reads and writes of this disk reach: the disk, or the children of its quorum node.
     pub fn members(&self, disk: &Disk) -> Vec<String> {
         let below = self.nodes.get(&top_node(&disk.name)).and_then(|uses| uses.first());
         match below {

@@ -1,4 +1,5 @@
-//! The key with which one QEMU and the programs of one replica know each other, and encrypt what they send.
+//! The key with which one QEMU and the storage daemons of one replica authenticate each other and encrypt their
+//! traffic.
 //!
 //! It is a pre-shared key of TLS. A certificate of the cluster would give a guest that breaks out of its QEMU the rights
 //! of a host; this key gives it nothing but its own disks.

@@ -8,17 +8,19 @@
 //!   track -> [first_copy | compare, mark] -> attach -> catch_up -> join --go_on--> in the set --leave--> alone
 //! ```
 //! A write or flush of the guest succeeds only when the disk and all replicas have it. If one fails, QEMU pauses the
-//! guest and keeps its requests. They are repeated when the guest goes on: by then the caller has recorded that the
-//! replica does not count any more, and [`Replication::leave`] has taken it out. So whatever a guest was told to be written
-//! is on every replica that counts.
+//! guest and keeps its requests. They are retried when the guest resumes: by then the caller has recorded that the
+//! replica is out of sync, and [`Replication::leave`] has removed it. So every acknowledged write is on every replica
+//! that is in sync.
 //!
-//! A bitmap for each copy marks the writes that it may lack, from [`Replication::track`] on. It goes on while the replica is in
-//! the set, because a write that failed may be on one side only. Only [`Replication::flush`] removes marks: until then, what
-//! a replica has received may get lost with its program or its host.
+//! A dirty bitmap for each replica marks the writes that it may lack, from [`Replication::track`] on. Tracking
+//! continues while the replica is a quorum member, because a failed write may be on one side only. Only
+//! [`Replication::flush`] clears bits: until then, what a replica has received may be lost with its storage daemon or
+//! its host.
 //!
-//! Must never happen: the guest goes on with half of a change, or with a replica too few or too many ([`Replication::go_on`]
-//! compares them; if somebody else says `cont` in the middle of a change, writes fail, or the replica does not join); QEMU waits for a silent replica: its connections are cut first, by
-//! commands that QEMU executes even while it waits.
+//! Must never happen: the guest resumes with half of a change, or with a replica too few or too many
+//! ([`Replication::go_on`] compares them; if somebody else sends `cont` in the middle of a change, writes fail, or the
+//! replica does not join); QEMU waits for an unresponsive replica: its connections are cut first, by commands that QEMU
+//! executes even while it waits.
 
 mod change;
 pub(crate) mod graph;
@@ -65,10 +67,7 @@ pub enum ReplicationError {
     Directory(#[from] std::io::Error),
     #[error("the guest wrote to the disk while the replica was being attached")]
     ConcurrentWrite,
-    #[error(
-        "changes to disk {disk} were not tracked for the replica: a full comparison or sync is \
-         required"
-    )]
+    #[error("changes to disk {disk} were not tracked for the replica: a full comparison or sync is required")]
     NotTracked { disk: ShortName },
     #[error("disk {disk} has {disk_bytes} bytes, but its replica has {replica_bytes}")]
     SizeMismatch {

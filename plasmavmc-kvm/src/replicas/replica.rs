@@ -13,7 +13,8 @@ use crate::argv::{digest, disk_node, node_key};
 /// As many digits as fit into the name of a block node.
 const TAG_BITS: u32 = 36;
 
-/// One opening of one copy. It is never used twice, so a connection can only reach the program it was made for.
+/// Identifies one export of one replica. It is never reused, so a connection can only reach the storage daemon it was
+/// made for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaName {
     replica: String,
@@ -21,7 +22,7 @@ pub struct ReplicaName {
 }
 
 impl ReplicaName {
-    /// `export` is new for every opening, and `boot` for every start of the replica's host: what was written before a
+    /// `export` is new for every export, and `boot` for every start of the replica's host: what was written before a
     /// reboot may be lost.
     pub fn new(replica: impl fmt::Display, export: u64, boot: impl fmt::Display) -> Self {
         let replica = replica.to_string();
@@ -29,23 +30,23 @@ impl ReplicaName {
         Self { replica, text }
     }
 
-    /// The name under which the storage program offers a disk.
+    /// The NBD export name of a disk.
     pub fn export_name(&self, disk: &ShortName) -> String {
         format!("{}/{disk}", self.text)
     }
 
-    /// The number of the opening in such a name.
+    /// The export number in such a name.
     pub fn parse_export_number(name: &str) -> Option<u64> {
         name.split('.').nth(1)?.parse().ok()
     }
 
-    /// Marks what the copy may lack on its disk, whichever opening it has.
+    /// The bitmap of what the replica may lack on its disk, across exports.
     pub(super) fn bitmap(&self) -> String {
         bitmap_name(&self.replica)
     }
 
-    /// Marks what is still to be copied to this opening. What was copied may be lost until it is flushed, so this is not
-    /// the same.
+    /// The bitmap of what is still to be copied to this export. It is separate because copied data may be lost until it
+    /// is flushed.
     pub(super) fn remaining_bitmap(&self) -> String {
         format!("left-{}", self.text)
     }
@@ -79,7 +80,7 @@ impl fmt::Display for ReplicaName {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaEndpoint {
     pub name: ReplicaName,
-    /// Where each disk is offered.
+    /// The NBD address of each disk.
     pub disks: BTreeMap<ShortName, SocketAddr>,
     pub key: ReplicaKey,
 }
@@ -100,7 +101,8 @@ impl ReplicaEndpoint {
     }
 }
 
-/// The set of a disk and its replicas. With fewer votes than members, a write that one of them lacks would succeed.
+/// The quorum node of a disk and its replicas. With fewer votes than members, a write that one of them lacks would
+/// succeed.
 pub(super) fn quorum_options(disk: &Disk, replicas: &[String]) -> Value {
     let mut children = vec![disk_node(&disk.name)];
     children.extend_from_slice(replicas);
@@ -114,7 +116,7 @@ pub(super) fn quorum_options(disk: &Disk, replicas: &[String]) -> Value {
     })
 }
 
-/// A node that fails every read and write, so that the guest pauses again if it goes on too early.
+/// A node that fails every read and write, so that the guest pauses again if it resumes too early.
 pub(super) fn failing_node(name: &str, size_bytes: u64) -> Value {
     let errors = ["read", "write", "write-zeroes", "discard"];
     let errors = errors.map(|kind| json!({ "event": "none", "iotype": kind, "errno": 5 }));
@@ -130,7 +132,7 @@ pub(super) fn quorum_node(disk: &Disk) -> String {
     format!("set-{}", node_key(&disk.name))
 }
 
-/// Carries the node above the disk while the set below it is made anew.
+/// The temporary child of the top node while the quorum node is rebuilt.
 pub(super) fn hold_node(disk: &Disk) -> String {
     format!("hold-{}", node_key(&disk.name))
 }

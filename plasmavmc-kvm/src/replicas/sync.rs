@@ -26,13 +26,13 @@ const FINAL_PASS_BYTES: u64 = MIB;
 const GRANULARITY_BYTES: u64 = 64 * 1024;
 /// QEMU refuses longer writes.
 const MAX_MARK_BYTES: u64 = 1 << 30;
-/// A copy that has not advanced for so long has failed.
+/// A sync that makes no progress for this long has failed.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Events tell when to look at the jobs. This is for their progress.
+/// Events signal state changes of jobs. Their progress is polled at this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// With a pre-shared key, GnuTLS would choose ChaCha20, which takes twice the processor time of AES.
 const CIPHERS: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM:+CHACHA20-POLY1305";
-/// What every storage program says first, before any encryption.
+/// What every NBD server sends first, before any encryption.
 const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
 
 /// The sizes and bitmaps of block nodes.
@@ -66,9 +66,10 @@ impl Replication {
         Ok(BlockNodes(named.collect()))
     }
 
-    /// Marks from now on what the guest writes, for this copy. The caller knows what it lacks at this moment: nothing,
-    /// if disk and copy were flushed and not written since; what [`Replication::mark_dirty`] adds; or everything, for
-    /// [`Replication::full_sync`]. Until the copy has joined and is flushed, only the caller knows that again.
+    /// Starts tracking the guest's writes for this replica. The caller knows what the replica lacks at this moment:
+    /// nothing, if disk and replica were flushed and not written since; what [`Replication::mark_dirty`] adds; or
+    /// everything, for [`Replication::full_sync`]. Until the replica has joined and is flushed, only the caller knows
+    /// that.
     pub async fn track(&self, replica: &str) -> Result<(), ReplicationError> {
         for disk in &self.disks {
             self.create_bitmap(disk, &bitmap_name(replica)).await?;
@@ -172,7 +173,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Gives up replicas that are not in the set: ends their copying and their connections.
+    /// Detaches replicas that are not quorum members: ends their sync jobs and their connections.
     pub async fn detach(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.disconnect(replicas).await?;
         for name in replicas {
@@ -270,7 +271,7 @@ impl Replication {
                         self.execute("job-dismiss", json!({ "id": id })).await?;
                         continue;
                     }
-                    // A first copy is complete, and would go on copying what the guest writes.
+                    // A full sync is complete, and would keep mirroring the guest's writes.
                     Some("ready") => ignore_refusal(self.execute("block-job-cancel", json!({ "device": id })).await)?,
                     _ => {}
                 }
@@ -288,7 +289,7 @@ impl Replication {
         }
     }
 
-    /// Marks parts of a disk as different from the copy. Once it is attached, they are copied.
+    /// Marks ranges of a disk as dirty for the replica. They are copied once it is attached.
     pub async fn mark_dirty(
         &self,
         replica: &str,
@@ -331,8 +332,8 @@ impl Replication {
         marked
     }
 
-    /// Offers the content of the disks, each under its name, to compare it with that of a copy: see
-    /// [`Replication::export_socket`]. Every change of the members ends it.
+    /// Exports the disks over NBD, each under its name, for comparison with a replica: see
+    /// [`Replication::export_socket`]. Every change of the members ends the export.
     pub async fn start_export(&self) -> Result<(), ReplicationError> {
         self.stop_export().await?;
         let address = json!({ "type": "unix", "data": { "path": file::CONTENT_SOCKET } });
@@ -345,7 +346,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Where the content is offered, with the protocol of network block devices.
+    /// The socket of the NBD export.
     pub fn export_socket(&self) -> PathBuf {
         self.directory.join(file::CONTENT_SOCKET)
     }

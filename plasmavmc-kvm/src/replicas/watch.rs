@@ -1,4 +1,5 @@
-//! Notices that a replica or the own disk has failed. QEMU reports errors, but waits for a silent replica forever.
+//! Detects that a replica or the local disk has failed. QEMU reports errors, but waits for an unresponsive replica
+//! forever.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::qmp::{EventsError, QmpEvent, QmpEvents};
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Replication {
-    /// Returns why a replica that is attached is lost, once a write to it has failed or it has been silent for
-    /// `timeout`. Its connections are cut then, so that nothing waits for it. Writes fail until it has left.
+    /// Returns why an attached replica is lost, once a write to it has failed or it has not responded for `timeout`. It
+    /// is then disconnected, so that nothing waits for it. Writes fail until it has left.
     pub fn wait_until_lost(&self, name: &ReplicaName, timeout: Duration) -> impl Future<Output = String> + use<> {
         let (replication, name, mut events) = (self.clone(), name.clone(), self.qmp.events());
         async move {
@@ -54,8 +55,8 @@ impl Replication {
         }
     }
 
-    /// Calls `notify` with `true` when a write to the own disk fails while there are replicas, and with `false` when the
-    /// guest tries again.
+    /// Calls `notify` with `true` when a write to the local disk fails while there are replicas, and with `false` when
+    /// the guest retries.
     pub fn watch_local_disk<T: Fn(bool)>(&self, notify: T) -> impl Future<Output = ()> + use<T> {
         let mut events = self.qmp.events();
         let nodes: Vec<String> = self.disks.iter().map(|disk| disk_node(&disk.name)).collect();
@@ -83,7 +84,7 @@ async fn next_event(events: &mut QmpEvents) -> QmpEvent {
     }
 }
 
-/// The error, if this event says that one of these members of a set has not taken a write.
+/// The error, if this event reports a failed write on one of these quorum members.
 fn write_error<'a>(event: &'a QmpEvent, nodes: &[String]) -> Option<&'a str> {
     let text = |key: &str| event.data.get(key).and_then(Value::as_str);
     let is_about_them = nodes.iter().any(|node| text("node-name") == Some(node));

@@ -44,9 +44,8 @@ pub enum TapError {
         source: std::io::Error,
     },
     #[error(
-        "no permission to {action}: bridges require CAP_NET_ADMIN \
-         (AmbientCapabilities=CAP_NET_ADMIN in the systemd unit) and read-write access to {TUN}; \
-         a card on network user requires neither"
+        "no permission to {action}: bridges require CAP_NET_ADMIN (AmbientCapabilities=CAP_NET_ADMIN in the systemd \
+         unit) and read-write access to {TUN}; a card on network user requires neither"
     )]
     NotPermitted {
         action: String,
@@ -61,8 +60,7 @@ pub enum TapError {
     NotABridge { bridge: BridgeName },
     /// The existing interface is this VM's own tap, or an unrelated one.
     #[error(
-        "network interface {tap} already exists: is network card {nic} in use by a QEMU process \
-         that is still exiting?"
+        "network interface {tap} already exists: is network card {nic} in use by a QEMU process that is still exiting?"
     )]
     NameTaken { tap: String, nic: ShortName },
     #[error("cannot {action}")]

@@ -112,7 +112,7 @@ pub fn period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) -> Pe
     }
 }
 
-/// What a report says, compared with the one before it.
+/// The usage according to a report, with rates computed from the previous report.
 pub fn usage(report: &Report, before: Option<(&Report, Duration)>, process: ProcessUsage) -> UsageSample {
     let permille = |part: u64, whole: u64| {
         let permille = part.saturating_mul(1000).checked_div(whole).unwrap_or(0);
@@ -142,7 +142,7 @@ pub fn usage(report: &Report, before: Option<(&Report, Duration)>, process: Proc
     ]
 }
 
-/// What is known of a guest that reports nothing.
+/// The usage of a guest that sends no reports, as measured on its QEMU process.
 pub fn usage_from_process(process: ProcessUsage) -> UsageSample {
     let ProcessUsage {
         cpu_permille,

@@ -37,7 +37,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_VERSION_BYTES: usize = 32;
 
-/// What is known of a guest. The task that listens to it ends when this is dropped.
+/// The telemetry of a guest. Its task ends when this is dropped.
 #[derive(Debug)]
 pub struct Telemetry {
     state: Arc<Mutex<TelemetryState>>,
@@ -81,7 +81,7 @@ impl Telemetry {
         Ok(Self { state, _alive: alive })
     }
 
-    /// Notes what the QEMU of this guest has used since the last call.
+    /// Records what the QEMU of this guest has used since the last call.
     pub fn sample(&self, pid: i32, vcpus: u32, memory_mb: u64) {
         let Some(counters) = ProcessCounters::read(pid) else {
             return;
@@ -102,7 +102,7 @@ impl Telemetry {
         Some(self.current()).filter(|telemetry| telemetry.latest.is_some())
     }
 
-    /// What is known of the last seconds, with or without a report.
+    /// The usage of the last seconds, with or without a report.
     pub fn current(&self) -> message::Telemetry {
         self.state.lock().to_message()
     }
@@ -175,7 +175,7 @@ impl TelemetryTask {
         channel.close().await;
     }
 
-    /// Returns whether the agent has to be asked who it is.
+    /// Returns whether the agent has to be pinged.
     fn receive(&mut self, bytes: &[u8]) -> bool {
         self.decoder.push(bytes);
         let mut has_to_ping = false;

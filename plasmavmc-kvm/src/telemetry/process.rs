@@ -56,7 +56,7 @@ impl ProcessCounters {
     }
 }
 
-/// What a QEMU has used between two looks.
+/// What a QEMU has used between two samples.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProcessUsage {
     pub cpu_permille: u32,

@@ -1,4 +1,4 @@
-//! Which messages of a guest count. Pure.
+//! Decides which messages of a guest are accepted. Pure.
 
 use plasmavmc_agent::frame;
 use plasmavmc_agent::message::{Hello, Ping, Report, ToGuest, ToHost, to_guest, to_host};
@@ -9,7 +9,7 @@ const REPORT_INTERVAL_MS: u32 = 10_000;
 /// One connection of QEMU.
 #[derive(Debug)]
 pub struct TelemetrySession {
-    /// Never 0: an agent that was not asked says 0.
+    /// Never 0: an agent that has not been pinged sends 0.
     number: u64,
     is_established: bool,
 }

@@ -1,4 +1,4 @@
-//! The files from which a host sets up its network at boot, changed so that the card is in the bridge from then on.
+//! Edits the host's persistent network configuration so that the card is in the bridge after a reboot.
 //!
 //! Must never happen: a file is changed whose old text is not kept, or put back although somebody has edited it since.
 
@@ -24,11 +24,11 @@ pub enum NetworkConfigurator {
     /// systemd-networkd, also with netplan.
     Networkd,
     NetworkManager,
-    /// Nobody we know.
+    /// No supported tool.
     Unknown,
 }
 
-/// Who sets up the card at boot, and which files make it set up the bridge.
+/// The tool that configures the card at boot, and the file changes that make it configure the bridge.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BootConfig {
     pub configurator: NetworkConfigurator,
@@ -134,8 +134,8 @@ fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(key))
 }
 
-/// A part of what the router knows the host by. systemd-networkd derives it from the name of the link, and the bridge
-/// would get another address than the card had.
+/// Part of the DHCP client identifier. systemd-networkd derives it from the link's name, so the bridge would get a
+/// different address than the card had.
 fn iaid(lease: &str) -> Option<u32> {
     let digits = value(lease, "CLIENTID=ff")?.get(..8)?;
     u32::from_str_radix(digits, 16).ok()

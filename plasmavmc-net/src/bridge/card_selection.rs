@@ -1,4 +1,4 @@
-//! Which network card of this host is put into the bridge, and which cannot be.
+//! Selects the network card of this host for the bridge, and rejects cards that cannot be bridged.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -11,8 +11,7 @@ use crate::uplink::{ETHERNET, LINKS, ROUTES, default_route};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CardError {
     #[error(
-        "this host already has an interface named {}; if it is a bridge, VMs in network lan \
-         already use it",
+        "this host already has an interface named {}; if it is a bridge, VMs in network lan already use it",
         LAN_BRIDGE
     )]
     BridgeExists,
@@ -23,14 +22,10 @@ pub enum CardError {
     #[error("{0} is already part of a bridge or bond")]
     HasMaster(String),
     #[error(
-        "this host already has the bridge {0}: to use it for VMs, run 'plasmavmc network update \
-         lan --at HOST={0}'"
+        "this host already has the bridge {0}: to use it for VMs, run 'plasmavmc network update lan --at HOST={0}'"
     )]
     IsBridge(String),
-    #[error(
-        "{0} is not an Ethernet card (possibly a VPN): specify the network card, as in \
-         'setup-bridge eth0'"
-    )]
+    #[error("{0} is not an Ethernet card (possibly a VPN): specify the network card, as in 'setup-bridge eth0'")]
     NotEthernet(String),
 }
 

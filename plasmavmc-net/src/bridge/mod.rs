@@ -1,8 +1,8 @@
 //! Puts the network card of this host into a bridge, and takes it out again: the commands for `ip`, and whether the
 //! gateway still answers.
 //!
-//! The bridge gets the hardware address, the addresses and the routes of the card, so connections of the host go on.
-//! Must never happen: a change is made whose undoing is not known before.
+//! The bridge takes over the card's MAC address, IP addresses and routes, so the host's connections survive. Must never
+//! happen: a change is made before its rollback is known.
 
 mod boot_config;
 mod card_selection;
@@ -20,7 +20,7 @@ pub use card_selection::{CardError, card_for_bridge, gateway_through};
 
 /// The bridge that VMs in the network `lan` are connected to.
 pub const LAN_BRIDGE: &str = "br0";
-/// The port for packets that nobody reads.
+/// The port of the discard service.
 const DISCARD_PORT: u16 = 9;
 const IN_USE: &str = "Device or resource busy";
 
@@ -35,9 +35,9 @@ pub struct BridgeChange {
 #[derive(Debug, Clone)]
 pub struct LinkConfig {
     pub mac: String,
-    /// The number of the link.
+    /// The interface index.
     pub index: u32,
-    /// An address came by DHCP, and ends unless somebody renews it.
+    /// An address was assigned by DHCP, and expires unless it is renewed.
     pub uses_dhcp: bool,
     addresses: Vec<String>,
     routes: Vec<String>,
@@ -57,7 +57,7 @@ struct Link {
 #[derive(Debug, Deserialize)]
 struct LinkAddress {
     local: IpAddr,
-    /// The other end of a connection that has only two.
+    /// The peer of a point-to-point link.
     #[serde(rename = "address")]
     peer: Option<IpAddr>,
     #[serde(rename = "prefixlen")]
@@ -136,7 +136,7 @@ impl LinkConfig {
         }
     }
 
-    /// The change that puts the card, of which this is the state, into a new bridge.
+    /// The change that puts the card into a new bridge. `self` is the card's configuration.
     pub fn plan_setup(&self, card: &str) -> BridgeChange {
         BridgeChange {
             commands: self.setup_commands(card),
@@ -211,7 +211,7 @@ pub async fn other_ports(card: &str) -> Result<Vec<String>, NetError> {
     Ok(names.filter(|name| name != card).collect())
 }
 
-/// Whether this neighbour has said on this link what its hardware address is.
+/// Whether this neighbour has answered ARP on this link.
 pub async fn is_reachable(neighbour: Ipv4Addr, link: &str) -> Result<bool, NetError> {
     // The kernel asks for the address when there is a packet for it.
     if let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)) {

@@ -42,7 +42,7 @@ fn commands(vlan: VlanId, card: &str, has_link: bool, has_bridge: bool) -> Strin
         )
 }
 
-/// Connects this host to the wanted VLANs. Returns those that it cannot have, and why.
+/// Connects this host to the desired VLANs. Returns those that failed, with the reasons.
 pub async fn connect(
     observed: &ObservedLinks,
     desired: &DesiredNetworks,
@@ -70,8 +70,7 @@ pub async fn connect(
 fn add_hint(message: String) -> String {
     match UNSUPPORTED.iter().any(|words| message.contains(words)) {
         true => format!(
-            "the host kernel has no VLAN support: load the 8021q module (modprobe 8021q). ip \
-             reported: {message}"
+            "the host kernel has no VLAN support: load the 8021q module (modprobe 8021q). ip reported: {message}"
         ),
         false => message,
     }
@@ -129,10 +128,7 @@ impl ObservedLinks {
         // A container has a default route through a link of another kind.
         let card = uplink.map(|link| self.underlying_card(link).unwrap_or(link));
         card.map(|card| card.name.as_str()).ok_or_else(|| {
-            format!(
-                "the host has neither the bridge {bridge} nor a default route through a network \
-                 card for VMs"
-            )
+            format!("the host has neither the bridge {bridge} nor a default route through a network card for VMs")
         })
     }
 
@@ -161,14 +157,14 @@ impl ObservedLinks {
         Ok(removed + &commands(vlan, card, stays, own(vlan.bridge().as_str()).is_some()))
     }
 
-    /// Our links for VLANs that nobody wants any more, if no VM is connected to them.
+    /// Our links for VLANs that are no longer desired and have no VM attached.
     pub(super) fn unused_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = &Link> {
         self.obsolete_vlans(desired)
             .filter(move |(_, vlan)| !self.has_guests_in(*vlan))
             .map(|(link, _)| link)
     }
 
-    /// The bridges of VLANs that nobody wants any more, if a VM is still connected to them.
+    /// The bridges of VLANs that are no longer desired but still have a VM attached.
     pub(super) fn leftover_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = String> {
         self.obsolete_vlans(desired)
             .filter(move |(_, vlan)| self.has_guests_in(*vlan))

@@ -1,4 +1,4 @@
-//! The texts that cloud-init reads. YAML is written as JSON, which is a part of it, so that nothing needs quotes.
+//! The documents that cloud-init reads. They are written as JSON, a subset of YAML, to avoid manual quoting.
 
 use serde_json::{Map, Value, json};
 

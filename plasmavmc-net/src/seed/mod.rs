@@ -13,7 +13,7 @@ use std::net::Ipv4Addr;
 
 use plasmavmc_types::{CloudInit, MacAddress, VmName};
 
-/// What a guest is told about itself.
+/// The cloud-init configuration of a guest.
 #[derive(Debug)]
 pub struct Seed<'a> {
     /// A guest with a new instance id, such as a clone, is set up again.

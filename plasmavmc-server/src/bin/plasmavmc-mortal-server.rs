@@ -1,4 +1,4 @@
-//! `plasmavmc-server` with failpoints: it dies at a configured place, such as `PLASMAVMC_FAILPOINT=claim-after:3`.
+//! `plasmavmc-server` with failpoints: it crashes at the configured one, such as `PLASMAVMC_FAILPOINT=claim-after:3`.
 //! `--list-failpoints` prints their names.
 //!
 //! Only this test program can arm failpoints, and it is never packaged. The installed server has no code for it.

@@ -1,4 +1,4 @@
-//! Whether this host has contact after a change of its network: with its gateway, and with a majority of the cluster.
+//! Checks after a network change that this host still reaches its gateway and a majority of the cluster.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use super::BridgeError;
 use crate::config::{Config, is_unspecified};
 use crate::serve::load_identity;
 
-/// Earlier than the watcher undoes the change.
+/// Shorter than the delay after which the watcher rolls the change back.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The first packets after the change may be lost.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who has to answer.
+/// The endpoints that must respond.
 #[derive(Debug)]
 pub struct ConnectivityCheck {
     pub gateway: Ipv4Addr,
@@ -35,7 +35,7 @@ pub struct ConnectivityCheck {
 }
 
 impl ConnectivityCheck {
-    /// Waits until there is contact through this link. Otherwise, returns who does not answer.
+    /// Waits for connectivity through this link. On timeout, describes what is unreachable.
     pub async fn find_unreachable(&self, link: &str) -> Option<String> {
         let gateway = timeout(CHECK_TIMEOUT, self.wait_for_gateway(link));
         let servers = timeout(CHECK_TIMEOUT, self.wait_for_majority());

@@ -1,8 +1,8 @@
-//! `plasmavmc-server setup-bridge` and `remove-bridge`: put the network card of this host into the bridge `br0`, and
-//! take it out again, without losing the host.
+//! `plasmavmc-server setup-bridge` and `remove-bridge`: add this host's NIC to the bridge `br0`, and remove it again,
+//! without losing connectivity.
 //!
-//! The undoing is armed first (`undo`). Then the change is made, and it stays only if this host has contact
-//! (`contact`). Only after that, the files change from which the host sets up its network at boot.
+//! The rollback is armed first (`undo`). Then the change is applied, and kept only if the connectivity check passes
+//! (`contact`). Only then is the persistent network configuration updated.
 
 mod connectivity;
 mod rollback;
@@ -39,16 +39,14 @@ pub enum BridgeError {
     #[error("nothing was changed: failed to start the rollback process")]
     Watcher(#[source] io::Error),
     #[error(
-        "failed to get the cluster members from this host's server at {address} ({reason}): start \
-         the server first"
+        "failed to get the cluster members from this host's server at {address} ({reason}): start the server first"
     )]
     Server { address: String, reason: String },
     #[error(
-        "{card} is managed by NetworkManager, which would conflict with this change. Create the \
-         bridge with NetworkManager instead, at the host's console, and assign any static \
-         addresses of {card} to {bridge}: nmcli connection add type bridge con-name {bridge} \
-         ifname {bridge} bridge.stp no bridge.mac-address {mac} && nmcli connection add type \
-         ethernet con-name {bridge}-card ifname {card} master {bridge} && nmcli connection up \
+        "{card} is managed by NetworkManager, which would conflict with this change. Create the bridge with \
+         NetworkManager instead, at the host's console, and assign any static addresses of {card} to {bridge}: nmcli \
+         connection add type bridge con-name {bridge} ifname {bridge} bridge.stp no bridge.mac-address {mac} && nmcli \
+         connection add type ethernet con-name {bridge}-card ifname {card} master {bridge} && nmcli connection up \
          {bridge}-card",
         bridge = LAN_BRIDGE
     )]
@@ -58,18 +56,14 @@ pub enum BridgeError {
          network card in lan, and try again"
     )]
     InUse(String),
-    #[error(
-        "VMs on this host are connected to the bridge: stop them, or migrate them to other hosts \
-         ({0})"
-    )]
+    #[error("VMs on this host are connected to the bridge: stop them, or migrate them to other hosts ({0})")]
     HasVms(String),
     #[error("connectivity check failed, so the network change was rolled back: {0}")]
     NoConnectivity(String),
     #[error("connectivity check timed out, so the network change was rolled back")]
     CheckTimedOut,
     #[error(
-        "connectivity check failed, and the rollback also failed: run 'ip -force -batch {0}' at \
-         this host's console"
+        "connectivity check failed, and the rollback also failed: run 'ip -force -batch {0}' at this host's console"
     )]
     RollbackFailed(PathBuf),
     #[error("no bridge was created by 'setup-bridge' on this host: {0} does not exist")]
@@ -108,7 +102,7 @@ impl BridgeSetupRecord {
         made.map_err(BridgeError::file(path))
     }
 
-    /// Remembers the old files, and then changes them.
+    /// Saves the old contents of the files, then changes them.
     fn store(&self, path: &Path) -> Result<(), BridgeError> {
         // A host that has not run a server yet has no such directory.
         let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
@@ -198,7 +192,7 @@ pub async fn remove(config: &Config, dry_run: bool) -> Result<(), BridgeError> {
     Ok(())
 }
 
-/// Makes a change, and undoes it unless there is contact through this link.
+/// Applies a change, and rolls it back unless there is connectivity through this link.
 async fn apply_with_rollback(
     config: &Config,
     card: &str,
@@ -230,7 +224,7 @@ fn print_plan(change: &BridgeChange) {
     println!("ip -force -batch - <<END\n{}END", change.undo);
 }
 
-/// Programs that renew an address notice a change of its link only when they start.
+/// DHCP clients notice that an address moved to another link only when they start.
 fn print_dhcp_hint(link_state: &LinkConfig, keeper: NetworkConfigurator, link: &str) {
     if link_state.uses_dhcp {
         let remedy = match keeper {

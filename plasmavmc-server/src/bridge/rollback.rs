@@ -1,15 +1,15 @@
-//! Undoes a change of this host's network, unless contact is proven in time.
+//! Rolls back a change of this host's network unless connectivity is confirmed in time.
 //!
 //! ```text
 //!   planned --the watcher has started--> armed --contact--> (no file): the change stays
 //!                                          |
 //!                                          +--no contact, or UNDONE_AFTER--> refused --undone--> (no file)
 //! ```
-//! The state is the name of a file with the commands. Only one process can rename or remove it, so there is one
-//! outcome. Only the watcher undoes. It is a process of its own, and does so even if the command or its terminal is
-//! gone.
+//! The state is encoded in the name of the file with the rollback commands. Only one process can rename or remove it,
+//! so there is one outcome. Only the watcher rolls back. It is a separate process that outlives the command and its
+//! terminal.
 //!
-//! Must never happen: a change is made before the watcher has reported itself.
+//! Must never: apply a change before the watcher is ready.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -82,21 +82,21 @@ impl NetworkRollback {
 
 /// The watcher: undoes the change in this directory, unless it is disarmed in time.
 pub async fn run_rollback_watcher(directory: &Path) -> Result<(), BridgeError> {
-    // The end of a terminal ends the processes of its session. systemd has already given this process its own.
+    // Closing a terminal kills the processes of its session. Under systemd this process already has its own session.
     let _ = rustix::process::setsid();
     let undo = NetworkRollback {
         directory: directory.to_owned(),
     };
     let [planned, armed, refused] = ["planned", "armed", "refused"].map(|state| undo.state_file(state));
     let commands = std::fs::read_to_string(&planned).map_err(BridgeError::file(&planned))?;
-    // One that was not finished, from before.
+    // Left over from an unfinished earlier rollback.
     let _ = std::fs::remove_file(&refused);
     std::fs::rename(&planned, &armed).map_err(BridgeError::file(&armed))?;
     let deadline = Instant::now() + CONFIRM_TIMEOUT;
     while armed.exists() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
-    // This fails if the command has decided.
+    // Fails if the command has already confirmed or rejected the change.
     let _ = std::fs::rename(&armed, &refused);
     if !refused.exists() {
         return Ok(());

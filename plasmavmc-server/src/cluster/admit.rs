@@ -49,7 +49,7 @@ pub async fn admit(member: &Member, request: &AdmitRequest) -> Result<AdmitRespo
     Ok(admit_response(member, raft_status(member).await?))
 }
 
-/// How a host that asks to join relates to the cluster.
+/// Whether a join request is new or a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum JoinKind {
     New,
@@ -110,8 +110,8 @@ async fn raft_status(member: &Member) -> Result<StatusResponse, ApiError> {
     Ok(status.into_inner())
 }
 
-/// Whether the host has joined for good. It has its place on disk before it asks for a vote, so it never needs to be
-/// admitted again. A witness has no session that would tell.
+/// Whether the host has finished joining. It persists its membership before it becomes a voter, so it never needs to be
+/// admitted again. A witness has no session that would show this.
 fn is_voter(status: &StatusResponse, host: &HostRecord) -> bool {
     let address = host.cluster_address().map(Address::as_str);
     let mut voters = status.members.iter().filter(|member| member.voter);

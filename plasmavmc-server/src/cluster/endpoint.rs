@@ -1,6 +1,6 @@
-//! Where others reach this server, and how it proves who it is.
+//! This server's advertised addresses and TLS identity.
 //!
-//! What the settings leave open is an address of this machine:
+//! Addresses that are not configured default to an address of this machine:
 //!
 //! ```text
 //!   a founder        that of its default route
@@ -21,7 +21,7 @@ use super::identity::HostIdentity;
 use super::rotate::PortTls;
 use crate::config::{Config, ServerAlias};
 
-/// Addresses outside of every network (RFC 5737, RFC 3849), so that the way to them is the default route.
+/// Documentation addresses (RFC 5737, RFC 3849). No network has them, so they use the default route.
 const DEFAULT_ROUTE_PROBES: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
@@ -35,7 +35,7 @@ pub struct AdvertisedAddresses {
 }
 
 impl AdvertisedAddresses {
-    /// `listen_address` is the address of the client port, `ip` one of this machine for what the settings leave open.
+    /// `listen_address` is the address of the client port. `ip` is a local address, used where none is configured.
     pub fn from_config(config: &Config, listen_address: SocketAddr, ip: IpAddr) -> Result<Self, ValidationError> {
         let at = |ip, port| SocketAddr::new(ip, port).to_string().parse::<Address>();
         let api = match &config.advertise {
@@ -51,7 +51,7 @@ impl AdvertisedAddresses {
     }
 }
 
-/// What this server needs to take part in its cluster.
+/// The addresses, keys and TLS settings of a cluster member.
 #[derive(Debug, Clone)]
 pub struct MemberEndpoint {
     pub addresses: AdvertisedAddresses,
@@ -90,7 +90,7 @@ pub fn load_or_generate_authority(directory: &Path) -> Result<Authority, Identit
     Ok(authority)
 }
 
-/// Saves the authority of a cluster that this host founds, joins or recovers. Those of an earlier one go.
+/// Saves the CA of a cluster that this host bootstraps, joins or recovers, and deletes earlier ones.
 pub fn replace_authority(directory: &Path, authority: &Authority) -> Result<(), IdentityError> {
     authority.save(directory)?;
     remove_inactive_authorities(directory)
@@ -107,8 +107,7 @@ fn certificate_names(config: &Config, identity: &HostIdentity, addresses: &Adver
     names.map(|name| name.trim_matches(['[', ']']).to_owned()).collect()
 }
 
-/// An address of this machine by which others reach it: the known one if it still has that, else that of the default
-/// route.
+/// The local IP address to advertise: the saved one if this machine still has it, else that of the default route.
 pub async fn own_ip(saved: Option<IpAddr>) -> IpAddr {
     // A host that had no network when it founded its cluster is known by a loopback address.
     if let Some(saved) = saved.filter(|saved| !saved.is_loopback())

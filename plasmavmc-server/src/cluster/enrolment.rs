@@ -1,4 +1,4 @@
-//! Takes a server that belongs to no cluster into one, in the same process.
+//! Bootstraps or joins a cluster from a running standalone server.
 //!
 //! ```text
 //!            Init                     Join (invitation)
@@ -8,10 +8,10 @@
 //!                      |                                               |
 //!                      +-----------------> inside <--------------------+
 //! ```
-//! The keys of the cluster are stored before the store begins: a member without them could not go on.
+//! The cluster keys are saved before the store starts: a member could not resume without them.
 //!
-//! Must never: do two of these at once, or leave one half done because its caller disconnected; tell the secret of an
-//! invitation to a server that is not of its cluster.
+//! Must never: run two enrolments at once, or leave one half done because its caller disconnected; send the secret of
+//! an invitation to a server of another cluster.
 
 use std::error::Error as _;
 use std::net::{IpAddr, SocketAddr};
@@ -45,7 +45,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between checks of a cluster without a quorum.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Founds or joins a cluster, and holds what runs afterwards.
+/// Bootstraps or joins a cluster, and owns the running member afterwards.
 #[derive(Debug)]
 pub struct Enrolment {
     starter: MemberStarter,
@@ -92,7 +92,7 @@ impl Enrolment {
         Ok(records::own_record(&self.starter.identity, addresses)?)
     }
 
-    /// Prepares to take part with these keys. `ip` is an address of this machine for what the settings leave open.
+    /// Prepares this member's addresses and TLS settings. `ip` is used for addresses that are not configured.
     fn prepare_endpoint(&self, ip: IpAddr, authority: Authority) -> Result<MemberEndpoint, MemberError> {
         let MemberStarter { identity, config, .. } = &self.starter;
         let addresses = AdvertisedAddresses::from_config(config, self.listen_address, ip)?;
@@ -122,9 +122,8 @@ impl Enrolment {
         let ip = own_ip(known).await;
         if let Some(known) = known.filter(|known| *known != ip && self.starter.config.cluster_advertise.is_none()) {
             tracing::warn!(
-                "the address of this host changed from {known} to {ip}. The other hosts are \
-                 updated as soon as a majority is connected. If too many addresses changed at the \
-                 same time, restore the old addresses"
+                "the address of this host changed from {known} to {ip}. The other hosts are updated as soon as a \
+                 majority is connected. If too many addresses changed at the same time, restore the old addresses"
             );
         }
         let endpoint = self.prepare_endpoint(ip, authority)?;
@@ -147,7 +146,7 @@ impl Enrolment {
         Ok(())
     }
 
-    /// Founds a cluster with this host.
+    /// Bootstraps a new cluster on this host.
     pub async fn bootstrap(self: &Arc<Self>) -> Result<Arc<Member>, ApiError> {
         let this = Arc::clone(self);
         // A task of its own, so that it continues if the caller disconnects.
@@ -197,8 +196,8 @@ impl Enrolment {
         Ok(place)
     }
 
-    /// Makes the keys of a new cluster. Keys that are there may be those of a cluster that this host has left, whose
-    /// other hosts still have them.
+    /// Generates the keys of a new cluster. Existing keys are not reused: they may belong to a cluster that this host
+    /// has left, whose hosts still have them.
     async fn prepare_bootstrap(&self) -> Result<MemberEndpoint, MemberError> {
         let ip = own_ip(None).await;
         if self.starter.config.cluster_advertise.is_none() && ip.is_loopback() {
@@ -281,8 +280,8 @@ impl Enrolment {
         Err(ClusterError::AlreadyMember(cluster).into())
     }
 
-    /// Asks the servers of an invitation, one after the other, to admit this host. Also returns the address of this
-    /// machine from which it has reached the one that did.
+    /// Asks each server of an invitation in turn to admit this host. Also returns the local source address of the
+    /// successful call.
     async fn request_admission(&self, invitation: &Invitation) -> Result<(IpAddr, AdmitResponse), ApiError> {
         let tls =
             pinned_client_config(invitation.authority).map_err(|error| ApiError::Internal(error_chain(&error)))?;
@@ -374,8 +373,8 @@ impl Enrolment {
     async fn refresh_record(&self, place: &Member, addresses: &AdvertisedAddresses, leadership: watch::Receiver<bool>) {
         let mut written: Option<Address> = None;
         while written.as_ref() != Some(&addresses.cluster) {
-            // The store may know the earlier address for a while. The record has the same one, because a member of the
-            // store belongs to the host with its address.
+            // Raft may keep the old address for a while. The host record must match it, because Raft members are mapped
+            // to hosts by address.
             let known = raft_address(place, &addresses.cluster);
             if let Some(cluster) = known.filter(|known| written.as_ref() != Some(known)) {
                 let api = addresses.api.clone();
@@ -435,7 +434,7 @@ impl Enrolment {
     }
 }
 
-/// Where the store looks for this member. `own` if it was removed, and `None` while the members are not known.
+/// This member's address in the Raft membership. `own` if it was removed, and `None` while the membership is unknown.
 fn raft_address(place: &Member, own: &Address) -> Option<Address> {
     let member = place.node.member().ok()?;
     let membership = member.membership();
@@ -457,10 +456,9 @@ fn failure_reason(status: &Status) -> String {
         return status.message().to_owned();
     };
     let reason = error_chain(cause);
-    // With these words, TLS refuses a certificate, and an answer without encryption.
+    // The TLS error texts for a rejected certificate and for a plaintext response.
     if reason.contains("invalid peer certificate") {
-        "the server belongs to another cluster, or the cluster key was rotated after the \
-         invitation was created"
+        "the server belongs to another cluster, or the cluster key was rotated after the invitation was created"
             .to_owned()
     } else if reason.contains("received corrupt message") {
         "the remote server is not part of a cluster".to_owned()

@@ -40,7 +40,8 @@ pub struct HostIdentity {
     /// It votes and runs no VMs. Fixed when it joins.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    /// The address with which it became a member, for what the settings do not say. The store knows it by this one.
+    /// The IP address with which it became a member, and by which the store knows it. Used for addresses that are not
+    /// configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
 }
@@ -52,7 +53,7 @@ pub struct IdentityOptions<'a> {
     /// The name if none is given.
     pub default_name: &'a str,
     pub witness: bool,
-    /// The host belongs to a cluster, so it stays a witness or a host for VMs.
+    /// The host belongs to a cluster, so whether it is a witness cannot change.
     pub is_member: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Whether this server's member of the store leads, and how many members vote, as values to watch. They stay correct
-//! when the member restarts within the process.
+//! Watch channels for whether this server is the Raft leader, and for the number of voters. They stay correct when the
+//! member restarts within the process.
 
 use std::sync::Arc;
 

@@ -52,8 +52,8 @@ use crate::alerts::Alerter;
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, ControllerPeers};
 
-/// The most connections of other servers. Each server has a few, and one for every connection to a guest that it
-/// forwards: the API limits those to fewer than this, so that there is always room for the store.
+/// Maximum connections from other servers. Each has a few, plus one per forwarded guest connection: the API limits
+/// those to fewer than this, so the store always has capacity.
 const MAX_PEER_CONNECTIONS: usize = 8192;
 /// The largest request of another server.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
@@ -100,7 +100,7 @@ pub enum MemberError {
     ComponentStopped,
 }
 
-/// What is needed to start.
+/// The dependencies needed to start a member.
 #[derive(Debug)]
 pub struct MemberStarter {
     pub config: Config,
@@ -116,7 +116,7 @@ pub struct MemberStarter {
     pub stop_streams: CancellationToken,
 }
 
-/// Everything that runs.
+/// All running components of a member.
 #[derive(Debug)]
 pub struct RunningMember {
     pub member: Arc<Member>,
@@ -125,7 +125,7 @@ pub struct RunningMember {
     agent: Option<HostAgent>,
     /// Listens on the exposed ports of VMs; not on a witness.
     port_forwarding: Option<JoinHandle<()>>,
-    /// Takes new keys of the cluster.
+    /// Applies cluster key rotations on this host.
     key_rotation: JoinHandle<()>,
     controller: Controller,
     node: Node,
@@ -135,7 +135,7 @@ pub struct RunningMember {
     stop_port: CancellationToken,
 }
 
-/// A member with its port, before anything uses it.
+/// A started store member with its listener, before the other components start.
 #[derive(Debug)]
 pub struct StartedStore {
     pub node: Node,
@@ -395,7 +395,7 @@ fn cluster_router(member: &Arc<Member>, service: Arc<NodeService>) -> axum::Rout
         .layer(from_fn(require_http2))
 }
 
-/// The hosts that belonged to the cluster a moment ago.
+/// Caches which hosts were recently confirmed to be members.
 #[derive(Debug, Clone)]
 struct HostCheckCache {
     member: Arc<Member>,
@@ -468,8 +468,7 @@ fn agent_config(config: &Config) -> AgentConfig {
 async fn wait_for_component(component: &str, ending: impl Future<Output = ()>) {
     if tokio::time::timeout(COMPONENT_STOP_TIMEOUT, ending).await.is_err() {
         tracing::warn!(
-            "timed out waiting for {component} to stop; continuing the shutdown, no acknowledged \
-             writes are lost"
+            "timed out waiting for {component} to stop; continuing the shutdown, no acknowledged writes are lost"
         );
     }
 }

@@ -26,10 +26,10 @@ use tonic::Status;
 
 use super::status::status;
 
-/// What changes with time alone is shown this late.
+/// The maximum delay for values that change with time alone.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const USAGE_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a look at all VMs, unless that look was slow: it takes at most a fifth of a processor.
+/// The minimum pause after a refresh of all VMs. It is longer after a slow refresh, to use at most a fifth of a CPU.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_FACTOR: u32 = 4;
 const MAX_MESSAGE_VMS: usize = 25;
@@ -37,7 +37,7 @@ const OPERATIONS_PAGE_SIZE: u32 = 30;
 
 #[derive(Debug, Clone, Default)]
 struct OverviewSnapshot {
-    /// Counts the looks at the VMs. 0: there was none yet.
+    /// How often the VMs were refreshed; 0: not yet.
     refreshes: u64,
     status: Option<Arc<ClusterStatus>>,
     hosts: Option<Arc<api::ListHostsResponse>>,
@@ -46,7 +46,7 @@ struct OverviewSnapshot {
     vms: Arc<BTreeMap<VmId, Arc<api::Vm>>>,
 }
 
-/// The tasks that make snapshots, by what their callers see. Clones share them.
+/// The tasks that publish snapshots, one per scope. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct OverviewPublishers(Arc<Mutex<Vec<ScopedPublisher>>>);
 
@@ -88,7 +88,7 @@ impl OverviewPublishers {
         snapshots
     }
 
-    /// Makes snapshots until nobody wants them.
+    /// Publishes snapshots until there are no subscribers.
     async fn publish(self, member: Arc<Member>, backend: Backend, sender: watch::Sender<OverviewSnapshot>) {
         let unwanted = async {
             // Somebody may subscribe in the last moment.
@@ -137,7 +137,7 @@ async fn follow_records(backend: &Backend, sender: &watch::Sender<OverviewSnapsh
             replace_if_changed(&mut snapshot.operations, operations);
         });
         sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, REFRESH_INTERVAL)).await;
-        // Without a change, it is time to look all the same.
+        // Refresh after the timeout even without a change.
         let _ = timeout(REFRESH_INTERVAL, wait_for_relevant_change(changes)).await;
     }
 }
@@ -164,7 +164,7 @@ fn visible_vms(backend: &Backend, before: &BTreeMap<VmId, Arc<api::Vm>>) -> BTre
     })
 }
 
-/// The latest operations, and older ones that are still under way.
+/// The latest operations, and older ones that are still in progress.
 fn recent_operations(backend: &Backend) -> ListOperationsResponse {
     let [mut operations, in_progress] = [true, false].map(|include_ended| {
         let request = ListOperationsRequest {
@@ -252,7 +252,7 @@ impl OverviewSubscriber {
     }
 }
 
-/// All that differs, except for the VMs that exist.
+/// The last message of an update: all changes except added and modified VMs.
 fn final_message(sent: &OverviewSnapshot, now: &OverviewSnapshot) -> Overview {
     fn if_changed<T: Clone>(sent: &Option<Arc<T>>, now: &Option<Arc<T>>) -> Option<T> {
         let is_new = |now: &&Arc<T>| sent.as_ref().is_none_or(|sent| !Arc::ptr_eq(sent, now));

@@ -1,4 +1,4 @@
-//! Asks other members whether they serve, and since when they hear every commit.
+//! Asks other members whether they are serving, and since which revision they have observed every commit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl PeerProbe for RaftPeerClient {
         }
     }
 
-    /// A server whose version lacks this call counts as one that does not know since when.
+    /// A server whose version lacks this call is treated as not knowing the revision.
     async fn listening_since(&self, address: &Address) -> Option<u64> {
         let member = self.node.member().ok()?;
         let channel = member.peers().channel(address.as_str()).ok()?;

@@ -1,4 +1,4 @@
-//! What a server writes about itself: the settings of a cluster it founds, and its own record.
+//! What a server writes about itself: the settings of a cluster that it bootstraps, and its own host record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::endpoint::AdvertisedAddresses;
 use super::identity::HostIdentity;
 
-/// How long a founder may take to become the leader.
+/// How long the first host may take to become the leader.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of the cluster, for a change that builds on them.

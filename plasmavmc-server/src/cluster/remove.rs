@@ -103,9 +103,8 @@ fn check_removable(
         let remedy = match state {
             HostState::Alive => "first stop the VMs and drain the host, or delete them",
             _ => {
-                "bring the host back online so that it can report their state; or, if it is \
-                 permanently powered off, confirm this (`dead`): the VMs then start on other \
-                 hosts that can access their disks"
+                "bring the host back online so that it can report their state; or, if it is permanently powered off, \
+                 confirm this (`dead`): the VMs then start on other hosts that can access their disks"
             }
         };
         return Err(ClusterError::HostHasVms { host, vms, remedy }.into());
@@ -120,7 +119,7 @@ fn check_removable(
     }
 }
 
-/// The member of the store at this address, if there is one.
+/// Removes the Raft member at this address, if there is one.
 async fn remove_member(place: &Member, address: &str) -> Result<(), ApiError> {
     use chainfire::proto::cluster_server::Cluster as _;
     let service = MemberService::new(place.node.clone());

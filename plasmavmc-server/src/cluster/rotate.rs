@@ -1,11 +1,11 @@
-//! Replaces the key of the cluster while everything runs, so that hosts that were removed have no use for theirs.
+//! Rotates the cluster key online, so that the keys held by removed hosts become useless.
 //!
 //! ```text
 //!   rotate    the server that is asked: writes a step once every host has taken the one before (`core::rekey`)
 //!   follow    every server: takes the steps
 //! ```
-//! If the server that is asked dies, the next call first completes what was begun, if hosts show the new authority
-//! already. Then it begins anew: a host that was removed in between may have that key.
+//! If the coordinating server dies after hosts have begun to present the new CA, the next call first completes that
+//! rotation. Then it starts another: a host that was removed in between may have that key.
 //!
 //! Must never: write a step that locks a host of the cluster out.
 
@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 
 /// How long a host may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long all hosts may take to show certificates of the new authority.
+/// How long all hosts may take to present certificates of the new CA.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -49,15 +49,15 @@ pub async fn rotate(member: &Member) -> Result<String, ApiError> {
     Ok(authority)
 }
 
-/// Lets hosts drop the old authority, once all of them show this one.
+/// Lets hosts drop the old CA once all of them present this one.
 async fn complete(member: &Member, authority: &str) -> Result<(), ApiError> {
     wait_for_rollout(member, authority).await?;
     commit_step(member, authority, KeyRotationStep::Done).await
 }
 
-/// Gives every host a new authority, and lets them show it.
+/// Distributes a new CA to every host, then lets them present it.
 pub(super) async fn distribute_authority(member: &Member) -> Result<String, ApiError> {
-    // Asked before anything changes.
+    // Check that all hosts respond before anything changes.
     check_all_responded(&call_all_hosts(member, &AuthorityRequest::default()).await)?;
     let authority = Authority::generate().map_err(|error| ApiError::Internal(error_chain(&error)))?;
     let fingerprint = authority.fingerprint().to_string();
@@ -87,7 +87,7 @@ async fn wait_for_rollout(member: &Member, authority: &str) -> Result<(), ApiErr
     }
 }
 
-/// The name of a host, and the fingerprint of the authority whose certificates it shows.
+/// The name of a host, and the fingerprint of the CA whose certificates it presents.
 type AuthorityReply = (String, Result<String, Status>);
 
 /// Sends this to every host, also to witnesses.
@@ -137,7 +137,7 @@ fn current_rotation(member: &Member) -> Option<KeyRotation> {
     member.backend.cache.read(|view| view.settings().key_change)
 }
 
-/// Writes the next step, unless another server has begun anew.
+/// Commits the next step, unless another server has started a new rotation.
 async fn commit_step(member: &Member, authority: &str, step: KeyRotationStep) -> Result<(), ApiError> {
     let next = KeyRotation {
         authority: authority.to_owned(),
@@ -191,7 +191,7 @@ pub async fn warning(member: &Member) -> Option<String> {
     ))
 }
 
-/// Takes every step of a replacement on this host, until the server stops.
+/// Applies each rotation step on this host, until the server stops.
 pub async fn follow(member: Arc<Member>, ports: [PortTls; 2]) {
     let mut applied = None;
     loop {
@@ -247,7 +247,7 @@ fn due_action(change: Option<&KeyRotation>, keys: &plasmavmc_identity::LockedKey
 }
 
 fn apply_due_actions(member: &Member) -> Result<bool, plasmavmc_identity::IdentityError> {
-    // Locked before the store is looked at, like an offer: a new one must not be dropped.
+    // Lock before reading the store, as the handling of an offer does: a newly offered CA must not be dropped.
     let mut keys = member.keys.lock();
     let change = current_rotation(member);
     loop {
@@ -262,7 +262,7 @@ fn apply_due_actions(member: &Member) -> Result<bool, plasmavmc_identity::Identi
     }
 }
 
-/// The same settings under a new address, which the port takes for new ones.
+/// Publishes the same settings in a new `Arc`, which the port treats as changed settings.
 fn close_connections(port: &PortTls) {
     port.send_modify(|tls| {
         if let Some(tls) = tls {

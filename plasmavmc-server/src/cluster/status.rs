@@ -25,7 +25,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A commit that takes more than this part of a lease causes a warning. At four times that, a leader hands over.
 const SLOW_COMMIT_FRACTION: f64 = 1.0 / 16.0;
 
-/// What somebody who sees these VMs is told.
+/// Returns the cluster status as visible in this scope.
 pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatus, ApiError> {
     use chainfire::proto::cluster_server::Cluster as _;
     let backend = &local_member.backend;
@@ -136,7 +136,7 @@ fn version_skew_warning(view: &ClusterView) -> Option<String> {
     })
 }
 
-/// What a failure would cost.
+/// Adds backup coverage, leases, and the impact of a host failure.
 fn add_protection_status(
     status: &mut ClusterStatus,
     scope: &Scope,
@@ -168,7 +168,7 @@ fn add_protection_status(
     for loss in &mut losses {
         loss.unplaceable.retain(|vm| scope.can_see(view, *vm));
     }
-    // The cluster waits some seconds before it gives a host up. The user need not.
+    // The cluster waits some seconds before it fences a host, but the user is shown the outage earlier.
     let is_late = |name: &str| {
         view.host_named(name)
             .and_then(|host| heartbeat_ages.age_ms.get(&host))
@@ -260,8 +260,7 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     let needed = voters.len() / 2 + 1;
     if !status.has_quorum {
         warnings.push(format!(
-            "no quorum: changes are blocked until {needed} of the {} voters are running and \
-             connected ({})",
+            "no quorum: changes are blocked until {needed} of the {} voters are running and connected ({})",
             voters.len(),
             if problem.is_empty() { "timed out" } else { problem }
         ));

@@ -33,7 +33,7 @@ pub async fn create(member: &Member, valid_s: u32, uses: u32) -> Result<(Invitat
     let key = TokenId::new(id.clone())?;
     let created = member.backend.change(|view| {
         authority::check_no_key_rotation(view)?;
-        // A server that does not know of a replacement yet must not make an invitation, either.
+        // A server that has not yet seen a key rotation must not create an invitation either.
         let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&SingletonId));
         Ok(Some(write.create(Entry::Token(key.clone(), token))))
     });

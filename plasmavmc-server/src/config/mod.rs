@@ -38,7 +38,7 @@ pub enum ConfigError {
     /// The command line is invalid, or asks for help.
     #[error(transparent)]
     CommandLine(#[from] clap::Error),
-    /// All mistakes in the settings, each with its place.
+    /// All errors in the settings, each with its origin.
     #[error("invalid {}:\n  {}", if .0.len() == 1 { "setting" } else { "settings" }, .0.join("\n  "))]
     Settings(Vec<String>),
 }
@@ -172,7 +172,7 @@ impl Config {
     }
 }
 
-/// An invitation that was torn apart is several words, and clap would print the second one, which may be the secret.
+/// An invitation with spaces becomes several arguments, and clap would print the second, which may be the secret.
 fn redact_invitation(error: clap::Error, line: &[OsString]) -> ConfigError {
     let joins = line.iter().any(|word| word.to_string_lossy().starts_with("--join"));
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);

@@ -1,7 +1,7 @@
 //! Where settings come from: the command line, variables, and server.toml.
 //!
-//! They are first collected as text, and then checked against the declaration of each setting. So all mistakes are
-//! reported at once, each with its place.
+//! They are first collected as text and then validated against each setting's declaration, so all errors are reported
+//! at once, each with its origin.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -55,7 +55,7 @@ pub struct ConfigFile<'a> {
 }
 
 impl ConfigFile<'_> {
-    /// The values of its sections, and each `[[pool]]` with its place.
+    /// Returns the values of the sections, and each `[[pool]]` with its location.
     pub fn read(&mut self, declared: &Command, pool: &Command) -> (RawSettings, Vec<(String, RawSettings)>) {
         let (mut values, mut pools) = (RawSettings::new(), Vec::new());
         let (root, errors) = DeTable::parse_recoverable(self.text);
@@ -138,8 +138,7 @@ impl ConfigFile<'_> {
     }
 }
 
-/// Makes a path independent of where it was given. The plain name of a program stays, to be searched for as a shell
-/// does.
+/// Resolves a relative path against `base`. A bare program name is kept, to be looked up in PATH.
 fn resolve_path(arg: &Arg, base: &Path, text: OsString) -> OsString {
     match arg.get_value_hint() {
         // Joined to a directory, it would mean that directory.

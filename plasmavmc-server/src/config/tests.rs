@@ -198,11 +198,9 @@ fn every_mistake_is_told_with_its_line() {
         &[],
         &[
             "server.toml:2: listen: ",
-            "server.toml:3: unknown setting lissten in [server]; expected one of dir, name, \
-             listen, cluster_listen",
+            "server.toml:3: unknown setting lissten in [server]; expected one of dir, name, listen, cluster_listen",
             "server.toml:6: reserve_memory_mb: ",
-            "server.toml:7: unknown section [vmss]; expected one of [server], [vms], [files], \
-             [log] or [[pool]]",
+            "server.toml:7: unknown section [vmss]; expected one of [server], [vms], [files], [log] or [[pool]]",
             "server.toml:9: name: invalid pool name",
             "server.toml:8: a pool needs a name and a path",
         ],

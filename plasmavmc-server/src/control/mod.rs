@@ -179,8 +179,8 @@ impl ControlLoop {
         }
     }
 
-    /// Whether a host is silent and may have to be given up. In that case, this server has to confirm first that it
-    /// still leads.
+    /// Whether a host has missed heartbeats and may have to be fenced. If so, this server must first confirm that it is
+    /// still the leader.
     fn any_host_silent(&self) -> bool {
         self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
             let is_open = |host: &HostId| {

@@ -34,7 +34,7 @@ pub trait PeerProbe: Debug + Send + Sync {
     /// asked.
     async fn listening_since(&self, address: &Address) -> Option<u64>;
 
-    /// Shows that this server's controller runs. Otherwise one of the others takes the lead.
+    /// Signals that this server's controller is running. Without it, another member takes over leadership.
     fn report_alive(&self) {}
 }
 

@@ -56,10 +56,7 @@ pub enum RecoverError {
     NotAccepted(String),
     #[error("the listen address cannot be advertised: specify the address for clients with --advertise")]
     Advertise(#[from] ValidationError),
-    #[error(
-        "{0} contains no cluster data: specify the data directory of a surviving member, or \
-         --backup"
-    )]
+    #[error("{0} contains no cluster data: specify the data directory of a surviving member, or --backup")]
     NoMember(PathBuf),
 }
 
@@ -110,8 +107,8 @@ pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), Recove
     Ok(())
 }
 
-/// For connections to the other members. They count as lost if this host does not trust them, and while the key of the
-/// cluster is replaced, they may show another one.
+/// TLS settings for calling the other members. An untrusted member would count as lost, and during a key rotation
+/// members may present another CA.
 fn peer_client_tls(
     config: &Config,
     identity: &HostIdentity,

@@ -1,4 +1,4 @@
-//! Who calls, and what each method needs.
+//! Authentication of callers, and the role that each method requires.
 //!
 //! ```text
 //!   a certificate of the cluster               a host, admin
@@ -38,10 +38,10 @@ use tonic::Status;
 /// How long to wait for a user who was created on another server a moment ago.
 const USER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A proxy that runs as root on a host must not make root of its visitors.
+/// A proxy that runs as root on a host must not give its clients root's access.
 const PROXY_HEADERS: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
 
-/// What a method needs.
+/// The access level that a method requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequiredAccess {
     /// Anybody may call it.
@@ -148,7 +148,7 @@ const ACCESS_TABLE: &[(&str, RequiredAccess, &[&str])] = &[
         &["GetBackupSettings", "ListBackupStates", "ListBackups"],
     ),
     ("plasmavmc.BackupService", OPERATOR, &["CreateBackup"]),
-    // These three create VMs, with whatever files of hosts the backup names.
+    // These three create VMs, with any host files that the backup references.
     (
         "plasmavmc.BackupService",
         ADMIN,
@@ -186,7 +186,7 @@ const ACCESS_TABLE: &[(&str, RequiredAccess, &[&str])] = &[
     ),
     // Whoever creates VMs reads the keys with it. Only an admin may change them.
     ("plasmavmc.ClusterService", OPERATOR, &["SetSshKeys"]),
-    // The new host shows a token instead.
+    // The joining host presents a token instead.
     ("plasmavmc.ClusterService", PUBLIC, &["Admit"]),
     (
         "plasmavmc.UpgradeService",
@@ -228,7 +228,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
     line.map(|(_, access, _)| *access)
 }
 
-/// Recognizes the caller, and checks that it may call what needs this. `None`: anybody may.
+/// Authenticates the caller and checks its role. Returns `None` for a public method.
 pub async fn authorize(
     membership: &MembershipWatch,
     access: RequiredAccess,
@@ -298,7 +298,7 @@ async fn authenticate(
         });
     }
     let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
-    // A web page that was rebound to this machine must not get the rights of whoever runs the browser.
+    // A web page that reaches this machine by DNS rebinding must not get the rights of the browser's user.
     let is_program = remote.is_unix || is_native_grpc(headers);
     if !remote.is_encrypted && !is_proxied && is_program && socket::is_trusted(remote).await {
         let name = current_member(membership).map(|member| {
@@ -332,7 +332,7 @@ fn parse_bearer(header: &HeaderValue) -> Option<(UserName, Secret)> {
         .then(|| (name, Secret::from(secret.to_owned())))
 }
 
-/// Whether somebody logs in with the invitation of a host. It opens nothing here.
+/// Whether the credential is a host's join token, which grants no access here.
 fn is_join_token(backend: &Backend, header: &HeaderValue) -> bool {
     let key = header.to_str().ok().and_then(|text| text.split_once(' '));
     let Some((id, secret)) = key.and_then(|(_, key)| key.trim().split_once('.')) else {
@@ -366,7 +366,7 @@ fn check_credentials(user: &User, secret: &Secret, now_ms: u64) -> Result<(), Ap
     }
 }
 
-/// Ends a stream as soon as its user is deleted, replaced or expired. Hosts and root have no end.
+/// Ends a stream as soon as its user is deleted, replaced or expired. Streams of hosts and root never expire.
 pub fn end_on_revocation(
     membership: &MembershipWatch,
     login: Option<&HeaderValue>,
@@ -415,7 +415,7 @@ pub fn end_on_revocation(
     until(revoked.boxed(), body)
 }
 
-/// Both end by themselves: a client that reads nothing could still type.
+/// Each direction is ended separately: a client that reads nothing could still send input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodySide {
     Request,

@@ -84,7 +84,7 @@ impl AllowedHosts {
     }
 }
 
-/// The name and port under which this server is called. Browsers always say it.
+/// The host and port that the request is addressed to. Browsers always send it.
 pub fn request_authority(request: &Request) -> Option<String> {
     let host = || Some(String::from_utf8_lossy(request.headers().get(HOST)?.as_bytes()).into_owned());
     request.uri().authority().map(ToString::to_string).or_else(host)

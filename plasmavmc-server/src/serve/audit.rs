@@ -1,10 +1,10 @@
-//! Who did what: notes calls that may change something, and refused ones, in the store.
+//! The audit log: records mutating calls and refused calls in the store.
 //!
 //! ```text
 //!   a call ends, or its caller leaves -> queue -> one task -> /audit/TIME
 //! ```
-//! Must never: let a call wait for its note, or store more of a request than the name of its object. What does not get
-//! into the store is in the journal.
+//! Must never: make a call wait for its audit record, or store more of a request than the name of its object. Records
+//! that do not reach the store are in the journal.
 
 mod target;
 
@@ -29,9 +29,9 @@ use plasmavmc_api::{MembershipWatch, current_member};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, Transaction, commit, task};
 
-/// Notes that wait for the store. More are only in the journal.
+/// Records that may wait for the store. Further ones are only in the journal.
 const QUEUE_CAPACITY: usize = 1000;
-/// Notes per transaction, because its size is limited.
+/// Records per transaction, because its size is limited.
 const BATCH_SIZE: usize = 100;
 // At the end, the counts of repeated calls are added to them.
 const _: () = assert!(plasmavmc_core::audit::MAX_TRACKED_CALLS + BATCH_SIZE <= 200);
@@ -40,10 +40,10 @@ const _: () = assert!(plasmavmc_core::audit::MAX_TRACKED_CALLS + BATCH_SIZE <= 2
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long repeated calls are counted before their number is stored.
 const REPEAT_WINDOW: Duration = Duration::from_secs(600);
-/// The longest error in a note.
+/// The maximum length of the error text in a record.
 const MAX_ERROR_LEN: usize = 200;
 
-/// Takes notes. Clones share the queue.
+/// Queues audit records. Clones share the queue.
 #[derive(Debug, Clone)]
 pub struct AuditLog {
     records: mpsc::Sender<AuditRecord>,
@@ -57,7 +57,7 @@ impl AuditLog {
         Self { records }
     }
 
-    /// Begins to note a call. `path`: `/plasmavmc.VmService/StopVm`.
+    /// Starts auditing a call. `path`: `/plasmavmc.VmService/StopVm`.
     pub fn begin_call(
         &self,
         who: &str,
@@ -83,11 +83,11 @@ impl AuditLog {
     }
 }
 
-/// A call that has begun. It is noted when this is dropped, so also when its caller leaves before the answer.
+/// A call in progress. It is recorded on drop, so also if the caller disconnects before the response.
 #[derive(Debug)]
 pub struct AuditedCall {
     audit: AuditLog,
-    /// Whether it may change something. Otherwise it is noted only if it is refused.
+    /// Whether it may change something. Otherwise it is recorded only if it is refused.
     pub is_mutation: bool,
     pub target: AuditTarget,
     record: AuditRecord,
@@ -117,7 +117,7 @@ impl Drop for AuditedCall {
     }
 }
 
-/// Whether a call is noted even if it is not refused: it may change something, enter a guest, or copy everything.
+/// Whether a call is recorded even if it is not refused: it may change something, access a guest, or export data.
 pub fn is_audited(needs: RequiredAccess, path: &str) -> bool {
     match path.rsplit('/').next().unwrap_or_default() {
         "ListUsers" | "GetAlerts" | "PreviewVmUpdate" => false,

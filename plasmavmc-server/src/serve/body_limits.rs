@@ -1,4 +1,4 @@
-//! Requests that are still arriving: how much memory they may use, and for how long.
+//! Memory and time limits for requests that are still being received.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ async fn receive(body: Body, mut permit: ClientPermit) -> Result<impl Stream<Ite
         }
         whole.extend_from_slice(&part);
     }
-    // Only now, so that a slow client keeps nobody waiting.
+    // Acquired only after the whole body has arrived, so that a slow client blocks nobody.
     let decode_permit = match whole.len() > LARGE_REQUEST_BYTES {
         true => {
             let decode_permit = timeout(RECEIVE_TIMEOUT, DECODE_PERMITS.acquire()).await;

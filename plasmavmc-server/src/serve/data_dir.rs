@@ -1,4 +1,4 @@
-//! What must exist before anything runs: directories, and the claim to them.
+//! Creates and locks the server's directories at startup.
 
 use std::fs::Permissions;
 use std::io;
@@ -17,14 +17,11 @@ pub enum DataDirError {
         #[source]
         source: io::Error,
     },
-    #[error(
-        "{path} is in use by another server: stop that server, or specify a different directory \
-         with --dir"
-    )]
+    #[error("{path} is in use by another server: stop that server, or specify a different directory with --dir")]
     InUse { path: PathBuf },
 }
 
-/// Creates the directory for data that must survive, and claims it.
+/// Creates and locks the persistent state directory.
 pub fn prepare(config: &Config) -> Result<Claim, DataDirError> {
     let directories = &config.directories;
     create_dir(&directories.state)?;
@@ -35,7 +32,7 @@ pub fn prepare(config: &Config) -> Result<Claim, DataDirError> {
     })
 }
 
-/// Creates the directories for what runs here.
+/// Creates the runtime and pool directories for VMs.
 pub fn prepare_for_vms(config: &Config) -> Result<(), DataDirError> {
     let directories = &config.directories;
     for directory in [&directories.run, &directories.vms] {

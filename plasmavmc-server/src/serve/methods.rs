@@ -32,7 +32,7 @@ pub struct MethodInfo {
     /// Whether the server may answer with one.
     pub server_streaming: bool,
     pub access: RequiredAccess,
-    /// Where requests name what the call is about.
+    /// The request field that names the audit target.
     pub target_field: TargetField,
 }
 

@@ -1,5 +1,5 @@
-//! What happens around every call: its caller is recognized, it gets an id, is measured, and is logged. Methods that this
-//! port does not serve are refused here, and so are calls to the store while this server belongs to no cluster.
+//! Middleware for every call: authentication, request id, metrics and logging. It rejects methods that this port does
+//! not serve, and store calls while this server belongs to no cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ const MAX_REQUEST_ID_LEN: usize = 64;
 /// A call that takes longer is logged, unless it is a stream.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// What the handling of all calls shares.
+/// State shared by the middleware of all calls.
 #[derive(Debug, Clone)]
 pub struct MiddlewareState {
     pub metrics: ServerMetrics,
@@ -57,7 +57,7 @@ impl MiddlewareState {
         }
     }
 
-    /// Tells the service who calls. Returns the login, if the call depends on it.
+    /// Attaches the caller's identity to the request. Returns the login, if the call depends on it.
     fn attach_identity(
         &self,
         caller: Option<Identity>,
@@ -102,7 +102,7 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
         .map(|remote| remote.address.to_string())
         .unwrap_or_default();
     let ip = remote_ip(remote.as_ref());
-    // Whoever shows a certificate is a host, and needs no login.
+    // A caller with a client certificate is a host, and needs no login.
     let is_host = remote.as_ref().is_some_and(|remote| remote.certificate.is_some());
     let login = browser::authorization(request.headers()).filter(|_| !is_host);
     let admitted = access::authorize(&calls.membership, needs, remote, request.headers()).await;
@@ -217,7 +217,7 @@ pub async fn metrics(
     let admitted = access::authorize(&calls.membership, viewer, remote, &headers).await;
     let who = caller_name(&admitted).to_owned();
     let refused = match admitted {
-        // They name the VMs.
+        // The metrics contain VM names.
         Ok(Some(caller)) if caller.scope.is_limited() => {
             Some(ApiError::from(Rejection::needs_full_view("read the metrics")))
         }

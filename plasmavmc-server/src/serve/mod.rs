@@ -63,10 +63,7 @@ pub enum ServeError {
     Identity(#[from] IdentityError),
     #[error("this host cannot run VMs")]
     Qemu(#[source] PreflightError),
-    #[error(
-        "guard not found at {0}: install it next to plasmavmc-server, or specify its path with \
-         --guard"
-    )]
+    #[error("guard not found at {0}: install it next to plasmavmc-server, or specify its path with --guard")]
     NoGuard(PathBuf),
     #[error(transparent)]
     Bind(#[from] BindError),
@@ -172,7 +169,7 @@ fn serve_clients(
     })
 }
 
-/// Begins as configured, then returns only when the store stops by itself.
+/// Resumes, bootstraps or joins as configured, then returns only if the store stops by itself.
 async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Result<(), ServeError> {
     if enrolment.is_member() {
         enrolment.resume().await?;
@@ -198,7 +195,7 @@ async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Re
     Err(ServeError::StoreStopped)
 }
 
-/// The identity of this host, or the one it is to get.
+/// Loads the identity of this host, or creates one.
 pub fn load_identity(config: &Config) -> Result<HostIdentity, IdentityError> {
     let options = identity::IdentityOptions {
         name: config.server.name.as_ref(),

@@ -14,7 +14,8 @@ use plasmavmc_api::{MembershipWatch, current_member};
 use super::access::is_local;
 use super::allowed_hosts::request_authority;
 
-/// The terminal sets styles, and the screen makes its cursors from data. `connect-src` follows.
+/// The terminal needs inline styles, and the VNC viewer uses data URLs for cursors. More `connect-src` sources are
+/// appended.
 const BASE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types 'none'; connect-src 'self'";
@@ -42,7 +43,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
         };
     }
-    // If this server is lost, the page looks which other one answers.
+    // If this server fails, the page tries the other servers.
     let others = member.iter().flat_map(|member| member.server_addresses());
     let policy = others.fold(BASE_CSP.to_owned(), |policy, server| {
         match server.as_str().parse::<std::net::SocketAddr>() {

@@ -4,8 +4,8 @@
 //!   /consoles/serial/VM   <->  VmService.Console       binary messages: the bytes
 //!   /consoles/screen/VM   <->  VmService.Connect       a text message: why it has ended
 //! ```
-//! Each WebSocket becomes a call to this server's own API, in the name of its caller. So roles, limits and the record of
-//! who did what hold as for any other client.
+//! Each WebSocket becomes a call to this server's own API on behalf of its caller, so roles, limits and auditing apply
+//! as for any other client.
 
 use std::time::Duration;
 

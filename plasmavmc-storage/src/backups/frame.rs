@@ -1,4 +1,5 @@
-//! What the server and its worker say to each other. A frame is one line of JSON, followed by as many bytes as it says.
+//! The protocol between the server and its worker. A frame is one line of JSON, followed by a payload of the length
+//! that it states.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
@@ -87,7 +88,7 @@ impl WorkerFrame {
         Ok(line)
     }
 
-    /// The frame in a line, and room for its data.
+    /// Parses a header line, and allocates the buffer for its payload.
     pub(super) fn parse_header(line: &str) -> io::Result<(Self, Vec<u8>)> {
         if line.is_empty() {
             return Err(io::Error::other("the process exited"));

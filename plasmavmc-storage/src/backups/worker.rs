@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::{Backup, BackupError, BackupManifest, WorkerFrame, WorkerRequest};
 
 const PROGRAM: &str = "plasmavmc-backup";
-/// A worker says every few seconds that it is alive, but it gets the processor only after the guests.
+/// A worker sends a keepalive every few seconds, but has a lower CPU priority than the guests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One request to a repository. Dropping it kills the process, which does the repository no harm.
@@ -75,7 +75,7 @@ impl BackupWorker {
         };
         tokio::pin!(written);
         loop {
-            // Unlike a whole frame, a look at the buffer can be cancelled.
+            // Unlike reading a whole frame, filling the buffer is cancel-safe.
             tokio::select! {
                 biased;
                 written = &mut written => if written.is_ok() { return Ok(()) } else { break },

@@ -40,7 +40,7 @@ pub enum CatalogueError {
     Invalid { path: PathBuf, source: toml::de::Error },
 }
 
-/// One entry of a list, for all processors.
+/// One catalogue entry, for all architectures.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CatalogueEntry {
@@ -51,7 +51,7 @@ struct CatalogueEntry {
     checksums: Option<String>,
     sha256: Option<Checksum>,
     format: SourceFormat,
-    /// The publisher's word for each processor, by our word for it. Without it, the image is for all.
+    /// Maps our architecture names to the publisher's. If absent, the image is for all architectures.
     arch: Option<BTreeMap<String, String>>,
 }
 
@@ -63,7 +63,7 @@ struct CatalogueFile {
 }
 
 impl CatalogueEntry {
-    /// The offer for a processor, if there is one.
+    /// The image for an architecture, if there is one.
     fn for_arch(self, arch: &str) -> Option<CatalogueImage> {
         let word = match &self.arch {
             Some(words) => words.get(arch)?.as_str(),
@@ -81,12 +81,12 @@ impl CatalogueEntry {
     }
 }
 
-/// What can be had by name on this host.
+/// The images that this host can pull by name.
 #[derive(Debug, Clone)]
 pub struct Catalogue(BTreeMap<ImageName, CatalogueImage>);
 
 impl Catalogue {
-    /// The built-in offers for the processor of this host, and those of a file of the host's owner, which take
+    /// Loads the built-in images for this host's architecture, and those in the administrator's file, which take
     /// precedence.
     pub fn load(own: Option<&Path>) -> Result<Self, CatalogueError> {
         let mut offers = read(Path::new("images.toml"), BUILT_IN, ARCH)?;

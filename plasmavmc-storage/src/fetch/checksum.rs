@@ -31,7 +31,7 @@ impl Checksum {
         named.or(only).map(|(_, checksum)| checksum.clone())
     }
 
-    /// The checksum of the same kind of a file on this host.
+    /// Computes the checksum of a local file with the same algorithm.
     pub(super) fn compute_for(&self, path: &Path) -> io::Result<Self> {
         let mut hash: Box<dyn DynDigest> = match self.0.len() {
             64 => Box::new(Sha256::default()),

@@ -35,10 +35,7 @@ pub enum FetchError {
     Interrupted { url: String, source: ureq::Error },
     #[error("{url} requires {} MiB, but only {} MiB are available: free some space first", bytes >> 20, max_bytes >> 20)]
     TooBig { url: String, bytes: u64, max_bytes: u64 },
-    #[error(
-        "{list} has no checksum for {file}: the publisher might have renamed the file. Specify \
-         its URL manually"
-    )]
+    #[error("{list} has no checksum for {file}: the publisher might have renamed the file. Specify its URL manually")]
     NotListed { list: String, file: String },
     #[error(
         "checksum mismatch for {url}: got {found}, expected {expected}. The download was deleted. \
@@ -90,7 +87,7 @@ fn is_tls_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>())
 }
 
-/// Whether a connection ended that had been there.
+/// Whether an established connection was lost.
 fn is_disconnect(error: &io::Error) -> bool {
     matches!(
         error.kind(),

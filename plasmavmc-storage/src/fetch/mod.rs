@@ -5,8 +5,8 @@
 //!                                                     | wrong
 //!                                                     +--> removed, and once more from the start if there was a part
 //! ```
-//! Must never happen here: an encrypted address leads to an unencrypted one; a file with a wrong checksum stays; a
-//! server decides how much is written.
+//! Must never: follow a redirect from HTTPS to HTTP; keep a file with a wrong checksum; let a server decide how much is
+//! written.
 
 mod checksum;
 mod error;
@@ -40,13 +40,13 @@ const BUFFER_BYTES: usize = 256 << 10;
 #[derive(Debug, Clone, Copy)]
 pub struct FetchRequest<'a> {
     pub url: &'a str,
-    /// Without one, nobody would notice that a part belongs to an older file, so such a download always starts anew.
+    /// Without one, a partial download of an older file would go undetected, so such a download is never resumed.
     pub checksum: Option<&'a Checksum>,
-    /// The room for the file.
+    /// The maximum size of the file.
     pub max_bytes: u64,
 }
 
-/// Downloads a file. Goes on where an earlier download of the same file stopped.
+/// Downloads a file, resuming an earlier partial download.
 ///
 /// Blocks: call it on a thread for that. `progress` is called for every piece that arrives, and can end the download.
 /// What arrived until then, or until the connection broke, stays for the next attempt; the caller owns the file. If
@@ -101,7 +101,7 @@ pub fn published_checksum(list: &str, url: &str) -> Result<Checksum, FetchError>
     })
 }
 
-/// A client for one address and where it leads.
+/// An HTTP client for one URL and its redirects.
 #[expect(
     deprecated,
     reason = "the other provider is a library in C that takes a minute to build"

@@ -1,4 +1,4 @@
-//! Runs `qemu-img` on a file that anybody may have made.
+//! Runs `qemu-img` on an untrusted file.
 //!
 //! A flaw in `qemu-img` must not become a flaw of this host. So it runs as a user without any rights, without network,
 //! and with limits for time, memory and the size of its file. It gets the source as its standard input, and the image
@@ -31,7 +31,7 @@ const MAX_GROWTH: u64 = 100;
 /// ...and this much is allowed in any case.
 const MIN_SIZE_LIMIT_BYTES: u64 = 64 << 20;
 
-/// A file that was checked, and the place of the image that it becomes.
+/// A validated source file, and the destination of the converted image.
 pub(super) struct Conversion {
     pub source: UntrustedFile,
     pub format: SourceFormat,
@@ -100,7 +100,7 @@ impl Conversion {
     }
 }
 
-/// Writes the image. `command` starts `qemu-img`, and `node` describes the source to it. Returns its complaint, if it
+/// Writes the image. `command` starts `qemu-img`, and `node` describes the source to it. Returns its error output if it
 /// fails.
 pub(super) async fn convert(
     mut command: Command,

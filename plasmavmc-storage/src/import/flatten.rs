@@ -1,4 +1,4 @@
-//! Makes an image from the disk of a VM, with what the disk has from the images that it is a clone of.
+//! Creates an image from the disk of a VM, including the data of its backing images.
 //!
 //! The host has made these files, and `kvm::image` has checked them. Only the data in them comes from a guest, so
 //! `qemu-img` may read them with the rights of this process.

@@ -38,7 +38,7 @@ pub(crate) use convert::read_stderr;
 pub use flatten::flatten;
 pub use partial::remove_leftovers;
 
-/// How often an import shows its progress, and looks at the room that is left.
+/// How often an import reports progress and checks the free space.
 const TICK: Duration = Duration::from_millis(250);
 /// Storage that takes longer than this to show the header of a file, or to rename one, hangs.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -213,7 +213,7 @@ async fn supervise(
     }
 }
 
-/// Checks the file, and takes a place in the pool.
+/// Validates the file, and takes an import slot in the pool.
 fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64) -> Result<Conversion, ImportError> {
     let source = UntrustedFile::open(path)?;
     source.check(format)?;
@@ -237,8 +237,7 @@ fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64)
     })
 }
 
-/// Writes to the disk what is new in the image, so that little is left for the end. Returns when the pool gets too
-/// full.
+/// Syncs the image periodically, so that the final sync is short. Returns when the pool gets too full.
 async fn watch_free_space(partial: &PartialImage, pool: TargetPool<'_>) -> ImportError {
     loop {
         sleep(TICK).await;

@@ -96,7 +96,7 @@ impl PartialImage {
         if !geteuid().is_root() {
             return Ok(None);
         }
-        // A file server that does not trust root has given the image to another user already, and this fails.
+        // With root squashing, the image already belongs to another user, and this fails.
         let _ = fchown(&*self.image, Some(SANDBOX_UID), Some(SANDBOX_UID));
         let user = self.image.metadata()?.uid();
         if user == 0 {

@@ -47,7 +47,7 @@ impl ChunkDigests {
     }
 }
 
-/// Reads a disk that a program of QEMU's offers at a Unix socket, under this name. Parts without data are not read.
+/// Hashes the NBD export of this name at a Unix socket. Chunks without data are not read.
 pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
     // The whole path may be too long for the address of a socket.
     let (directory, name) = (

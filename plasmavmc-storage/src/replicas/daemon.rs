@@ -1,4 +1,4 @@
-//! Runs the programs that write replicas, and finds those of an earlier server.
+//! Runs the storage daemons that write replicas, and finds those of an earlier server process.
 //!
 //! The program gets its listening socket as its standard input: we can set its options, and the program needs no other
 //! network. The socket of its monitor is its standard output.
@@ -43,8 +43,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The kernel ends a process at once, unless its storage hangs.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// One for QEMU, and one for each look whether the program answers. Strangers count too, before they have shown a key: a
-/// port scanner must not make a replica look silent.
+/// One for QEMU, and one for each liveness probe. Unauthenticated connections count too: a port scanner must not make a
+/// replica look unresponsive.
 const MAX_CONNECTIONS: u32 = 256;
 
 /// How the programs run on this host.
@@ -76,7 +76,7 @@ pub struct ReplicaExportParams<'a> {
     pub keys: &'a Path,
 }
 
-/// A replica that a program has open.
+/// A replica that a storage daemon has open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaExport {
     pub path: PathBuf,
@@ -91,7 +91,7 @@ struct DaemonSockets {
     monitor: Option<OwnedFd>,
 }
 
-/// A disk that a program has open for this process. The program ends with this value, or with this process.
+/// A disk that a storage daemon exports to this process. The daemon exits when this is dropped, or with this process.
 #[derive(Debug)]
 pub struct LocalExport {
     child: Child,
@@ -115,7 +115,7 @@ impl LocalExport {
 }
 
 impl StorageDaemon {
-    /// Ends older programs of the same file, and opens it for the VM's host. Returns where.
+    /// Stops older daemons of the same file, and exports it to the primary. Returns the listening address.
     pub async fn open(&self, params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
         let ReplicaExportParams {
             disk,
@@ -285,7 +285,7 @@ async fn start_error(child: &mut Child, path: &Path, problem: String) -> Replica
     }
 }
 
-/// Ends every program that has this file open as a replica, whichever server has started it.
+/// Stops every daemon that has this file open as a replica, whichever server process started it.
 pub async fn close(path: &Path) -> Result<(), ReplicaError> {
     let found = find_daemons().map_err(ReplicaError::io("list the processes using", path))?;
     for (opened, lifeline) in found.into_iter().filter(|(opened, _)| opened.path == path) {
@@ -309,7 +309,7 @@ pub async fn close(path: &Path) -> Result<(), ReplicaError> {
     Ok(())
 }
 
-/// Waits as long as the program works on its end: its tables may be in its memory only.
+/// Waits while the daemon is busy shutting down: image metadata may exist only in its memory.
 async fn wait_for_exit(pid: i32, lifeline: &ProcessHandle) -> bool {
     let began = Instant::now();
     let mut busy_at = began;
@@ -341,7 +341,7 @@ pub(super) fn find_daemons() -> io::Result<Vec<(ReplicaExport, ProcessHandle)>> 
         if is_ours(pid).is_none() {
             continue;
         }
-        // Its number may belong to another process by now.
+        // The PID may have been reused by now.
         let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else {
             continue;
         };
@@ -353,7 +353,7 @@ pub(super) fn find_daemons() -> io::Result<Vec<(ReplicaExport, ProcessHandle)>> 
     Ok(found)
 }
 
-/// The file that a program of ours writes, and the name under which it offers it.
+/// The file that one of our daemons writes, and its export name.
 fn parse_cmdline(line: &[u8]) -> Option<(PathBuf, String)> {
     let arguments: Vec<&str> = line
         .split(|byte| *byte == 0)

@@ -9,8 +9,8 @@
 //! disturb the VM. QEMU's locks do not keep two of them from writing the same file, so each file's older ones are ended
 //! before anything else happens to it.
 //!
-//! Must never: open a file whose older programs still exist, let anybody but the VM's host write it, or overwrite a file
-//! that was put aside.
+//! Must never: open a file whose older daemons still exist, let anybody but the primary write it, or overwrite a file
+//! that was moved aside.
 
 mod compare;
 mod daemon;
@@ -74,7 +74,7 @@ pub async fn create(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Resu
     }
 }
 
-/// Ends the programs of a replica, and makes it as large as the disk has become.
+/// Stops the storage daemons of a replica, and grows it to the current size of the disk.
 pub async fn grow(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Result<(), ReplicaError> {
     let field = format!("disks[{}]", disk.name);
     let (path, _) = placed.resolve(&field, &disk.location)?;

@@ -50,7 +50,7 @@ pub struct StallWatch {
 }
 
 impl StallWatch {
-    /// To be called about once a second, for the files that pass.
+    /// Call about once a second. Checks the daemons of the files that `is_ours` accepts.
     pub fn poll(&mut self, is_ours: impl Fn(&std::path::Path) -> bool) -> io::Result<()> {
         let (before, now) = (std::mem::take(self), Instant::now());
         for (opened, lifeline) in find_daemons()?.into_iter().filter(|(opened, _)| is_ours(&opened.path)) {

@@ -73,10 +73,7 @@ impl CacheChange {
 /// Why a stream of changes ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeStreamError {
-    #[error(
-        "the reader was too slow and missed {missed} batches of changes: reload and resume from \
-         there"
-    )]
+    #[error("the reader was too slow and missed {missed} batches of changes: reload and resume from there")]
     Lagged { missed: u64 },
     #[error("the cache has stopped")]
     Stopped,
@@ -200,7 +197,7 @@ impl Cache {
         }
     }
 
-    /// Reads the view. Changes wait meanwhile, so `reader` must not await or do I/O.
+    /// Reads the view. Updates are blocked meanwhile, so the closure must not await or do I/O.
     pub fn read<R>(&self, reader: impl FnOnce(&ClusterView) -> R) -> R {
         reader(&self.shared.state.read().view)
     }
@@ -243,9 +240,9 @@ impl Cache {
         heartbeat_ages(&self.shared.state.read(), now)
     }
 
-    /// Reads the view together with the arrival times of heartbeats, both as of the same commit. With two separate
-    /// reads, a heartbeat that arrives in between would be judged by the age of the previous one, and its host would be
-    /// fenced although it is alive. `reader` must not block, as in [`Self::read`].
+    /// Reads the view and the heartbeat ages as of the same commit. With two separate reads, a heartbeat that arrives
+    /// in between would be judged by the age of the previous one, and a live host would be fenced. The closure must not
+    /// block, as in [`Self::read`].
     pub fn read_with_heartbeats<R>(&self, now: Instant, reader: impl FnOnce(&ClusterView, HeartbeatAges) -> R) -> R {
         let state = self.shared.state.read();
         reader(&state.view, heartbeat_ages(&state, now))

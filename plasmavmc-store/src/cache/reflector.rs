@@ -68,7 +68,7 @@ impl Reflector {
         }
     }
 
-    /// Notes, once, that the view shows everything that is older than this process.
+    /// Records, once, that the view includes everything committed before this process started.
     async fn start_listening(&self) {
         let since = loop {
             let request = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);

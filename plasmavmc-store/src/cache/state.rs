@@ -1,7 +1,6 @@
 //! The view and its related data, changed one key at a time.
 //!
-//! Plain data: no store, no task. Every step returns the change it made, so readers see exactly the changes that were
-//! made.
+//! Plain data: no store, no task. Every update returns the change it made, so readers see exactly those changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -107,7 +106,7 @@ impl CacheState {
         changes
     }
 
-    /// Applies the steps in order; afterwards the view shows `revision`.
+    /// Applies the updates in order; afterwards the view is at `revision`.
     pub fn apply(&mut self, updates: Vec<KeyUpdate>, revision: Revision, now: Instant) -> Vec<CacheChange> {
         let changes = self.apply_updates(updates, revision, now);
         self.flow.record_commit(now, &self.view.timings());
@@ -183,7 +182,7 @@ impl CacheState {
         }
     }
 
-    /// Whether the view already shows the value of this step.
+    /// Whether the view already has the value of this update.
     fn contains(&self, update: &KeyUpdate) -> bool {
         let Some(Ok(read)) = &update.value else {
             return false;

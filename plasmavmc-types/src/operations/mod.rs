@@ -75,8 +75,8 @@ impl OperationKind {
         matches!(self, OperationKind::Create | OperationKind::Start)
     }
 
-    /// Whether the operation is an order that the host carries out on a running QEMU. The others change what is
-    /// stored about the VM, and end once the hosts have followed.
+    /// Whether the operation is a command that the host executes on a running QEMU. The others change the VM's stored
+    /// state, and finish once the hosts have reconciled it.
     pub const fn is_host_command(self) -> bool {
         !matches!(
             self,
@@ -119,13 +119,13 @@ impl OperationState {
 pub struct OperationError {
     /// The number of a gRPC status code.
     pub code: u32,
-    /// For programs: `AGENT_SILENT`.
+    /// Machine-readable: `AGENT_SILENT`.
     pub reason: String,
-    /// For people, including what to do.
+    /// Human-readable, including the remedy.
     pub message: String,
 }
 
-/// The most steps that an operation keeps.
+/// The maximum number of steps in an operation's history.
 const MAX_STEPS: usize = 8;
 
 /// A step of an operation, and when it began.
@@ -152,18 +152,18 @@ pub struct Operation {
     /// `None`: the cluster began it by itself.
     pub requester: Option<Requester>,
     pub state: OperationState,
-    /// The current step, for people.
+    /// The current step, for display.
     pub step: String,
     pub progress: Progress,
-    /// Times come from wall clocks. They are for people, and for deadlines of minutes.
+    /// Times come from wall clocks. They are used for display, and for deadlines on the scale of minutes.
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
     /// After this time the controller ends the operation, even if a host still runs it. 0: an earlier version set none.
     pub deadline_ms: u64,
     /// A client asked to cancel it. The component that runs it decides whether that is still possible.
     pub cancel_requested: bool,
-    /// The host that carries it out, and the epoch of that host's session. An operation of an earlier session continues
-    /// only if the stored data says how.
+    /// The host that runs it, and the epoch of that host's session. An operation of an earlier session resumes only if
+    /// the stored data says how.
     pub runner: Option<(HostId, Epoch)>,
     /// The last steps, oldest first, so that people see what took long.
     pub steps: Vec<OperationStep>,
@@ -217,12 +217,12 @@ impl Operation {
         self.task.vm().map(|(vm, _)| vm)
     }
 
-    /// The host that carries it out.
+    /// The host that runs it.
     pub fn host(&self) -> Option<HostId> {
         self.runner.map(|(host, _)| host)
     }
 
-    /// For people: `backup of VM web`.
+    /// For display: `backup of VM web`.
     pub fn title(&self) -> String {
         format!("{} of {}", self.task.verb(), self.task.subject())
     }
@@ -257,11 +257,11 @@ impl Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     pub at_ms: u64,
-    /// For programs: `place`.
+    /// Machine-readable: `place`.
     pub kind: String,
     pub vm: Option<VmId>,
     pub host: Option<HostId>,
-    /// For people.
+    /// Human-readable.
     pub text: String,
     /// Facts, with the revisions they were read at.
     pub evidence: Vec<String>,

@@ -19,14 +19,14 @@ pub enum Task {
     /// Gets an image from outside, and keeps it in a pool of the host.
     PullImage {
         image: ImageName,
-        /// The address, or the name of the file that a client sends.
+        /// The URL, or the name of the file that a client uploads.
         source: String,
         pool: PoolName,
     },
-    /// Makes an image from a disk of a VM. The VM does not start before the end.
+    /// Creates an image from a VM's disk. The VM cannot start until this finishes.
     CreateImage {
         image: ImageName,
-        /// The disk, for people.
+        /// The source disk, for display.
         source: String,
         /// The pool of the disk, which gets the image.
         pool: PoolName,
@@ -36,7 +36,7 @@ pub enum Task {
     ApplyEnvironment {
         environment: ShortName,
     },
-    /// Saves the disks of a VM, or brings them back. The VM may not exist yet.
+    /// Saves or restores the disks of a VM. The VM may not exist yet.
     Disks {
         vm: VmId,
         name: VmName,
@@ -74,7 +74,7 @@ pub enum DiskTask {
         target: ShortName,
         backup: String,
         start: bool,
-        /// The new VM takes the place of the one that the backup is of, which is deleted if it still exists.
+        /// The new VM replaces the backed-up VM, which is deleted if it still exists.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         succeeds: bool,
     },
@@ -101,7 +101,7 @@ pub enum RepositoryTask {
     Check {
         reads_data: bool,
     },
-    /// Checks the lists, and reads another part of the data each week.
+    /// Checks the metadata, and reads a different part of the data each week.
     WeeklyCheck,
 }
 
@@ -132,7 +132,7 @@ impl DiskTask {
 }
 
 impl Task {
-    /// The word for what is done.
+    /// The verb that names this task.
     pub const fn verb(&self) -> &'static str {
         match self {
             Self::Lifecycle { kind, .. } => kind.as_str(),
@@ -149,7 +149,7 @@ impl Task {
         }
     }
 
-    /// The image that it is about, if it is about one.
+    /// The affected image, if any.
     pub const fn image(&self) -> Option<&ImageName> {
         match self {
             Self::PullImage { image, .. } | Self::CreateImage { image, .. } => Some(image),
@@ -157,7 +157,7 @@ impl Task {
         }
     }
 
-    /// The VM that it is about, if it is about one.
+    /// The affected VM, if any.
     pub const fn vm(&self) -> Option<(VmId, &VmName)> {
         match self {
             Self::Lifecycle { vm, name, .. } | Self::Disks { vm, name, .. } => Some((*vm, name)),
@@ -165,7 +165,7 @@ impl Task {
         }
     }
 
-    /// What it is about, for people.
+    /// The affected object, for display.
     pub fn subject(&self) -> String {
         match self {
             Self::PullImage { image, .. } | Self::CreateImage { image, .. } => format!("image {image}"),

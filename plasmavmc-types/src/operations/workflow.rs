@@ -11,7 +11,7 @@ use crate::{AttemptId, HostId, ImageName, OperationId, PoolName, ShortName, VmId
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workflow {
     pub kind: WorkflowKind,
-    /// For people: `web`, `3 VMs`.
+    /// For display: `web`, `3 VMs`.
     pub subject: String,
     /// How many items of one stage run at the same time.
     pub parallel: usize,
@@ -52,7 +52,7 @@ pub struct WorkItem {
     /// It undoes an earlier item, so it also runs after a failure or a cancellation.
     pub is_cleanup: bool,
     pub state: OperationState,
-    /// What it has achieved, for people.
+    /// The result, for display.
     pub result: String,
 }
 
@@ -189,7 +189,7 @@ pub struct HostUpgrade {
     pub host: HostId,
     pub sha256: String,
     pub drain: bool,
-    /// Goes on although the cluster could not afford to lose the host.
+    /// Proceeds even if the cluster cannot tolerate losing the host.
     pub force: bool,
     pub progress: UpgradeProgress,
 }
@@ -199,7 +199,7 @@ pub struct UpgradeProgress {
     pub phase: UpgradePhase,
     /// The VMs that return after the drain. `None`: this upgrade does not drain the host.
     pub evacuated: Option<Vec<VmId>>,
-    /// The VMs that have to run on through the installation, each with the attempt that started its QEMU.
+    /// The VMs that must keep running during the installation, each with the attempt that started its QEMU.
     pub guests: Vec<(VmId, AttemptId)>,
     /// The VMs whose replicas have to be in sync again before the next host.
     pub protected: Vec<VmId>,

@@ -105,7 +105,7 @@ pub struct CloudInit {
 }
 
 impl CloudInit {
-    /// The most SSH keys that a guest gets.
+    /// The maximum number of SSH keys per guest.
     pub const MAX_KEYS: usize = 64;
 
     pub fn new(user: UserName) -> Self {

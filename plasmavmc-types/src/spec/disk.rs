@@ -12,7 +12,7 @@ use crate::invalid::Validator;
 use crate::{ImageName, PoolName, ShortName, VmId};
 
 const MAX_DISK_MB: u64 = 256 * 1024 * 1024;
-/// The kernel cannot count more for a network card. No disk needs more.
+/// The kernel's maximum rate limit for a NIC. No disk needs more.
 const MAX_BANDWIDTH_MB: u64 = 16 * 1024;
 /// Every layer makes the guest's reads slower.
 const MAX_BACKING_DEPTH: usize = 8;
@@ -52,10 +52,10 @@ pub struct Disk {
     /// A deleted VM whose volume of the same name was kept. This disk is that volume instead of a new one.
     #[serde(default)]
     pub kept_from: Option<VmId>,
-    /// The most reads and writes per second, together. `None`: no limit.
+    /// The limit of reads plus writes per second. `None`: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iops: Option<NonZeroU32>,
-    /// The most MiB per second, read and written together. `None`: no limit.
+    /// The limit of MiB read plus written per second. `None`: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_mb: Option<NonZeroU64>,
 }
@@ -235,7 +235,7 @@ impl Disk {
         self.check_backing(&format!("{field}.backing"), checks);
     }
 
-    /// Whether its backing file is an image of the cluster, which any host can fetch. That of a clone may have no name.
+    /// Whether its backing file is a cluster image, which any host can fetch. The image of a cloned VM may be unnamed.
     pub fn has_cluster_image(&self) -> bool {
         let base = self.backing.first().map(|image| &image.location);
         self.image.is_some()
@@ -350,7 +350,7 @@ impl Volume {
             volume: ShortName::new(volume).ok()?,
         };
         let vm = vm.parse().ok()?;
-        // The same id can be written in other ways.
+        // Rejects non-canonical spellings of the id.
         (volume.file_name(vm) == name).then_some((volume, vm))
     }
 }

@@ -1,4 +1,4 @@
-//! Ports of a guest in a private network that people reach through the hosts.
+//! Port forwarding from the hosts to a guest in a private network.
 
 use std::num::NonZeroU16;
 
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 use crate::invalid::Validator;
 
 const MAX_PORTS: usize = 64;
-/// Ports that the hosts need themselves, and for what. Whoever loses SSH to the hosts cannot repair them, and VMs in
-/// private networks get names from port 53 of their host.
+/// Ports that the hosts need themselves, with their purpose. Without SSH the hosts cannot be repaired, and VMs in
+/// private networks use port 53 of their host for DNS.
 const RESERVED_PORTS: [(u16, &str); 2] = [(22, "SSH to the hosts"), (53, "DNS for VMs")];
 
-/// Where the hosts serve the web of your network: the ports below 1024 that everybody who creates VMs may use.
+/// The only ports below 1024 that non-admins may expose.
 const WEB_PORTS: [u16; 2] = [80, 443];
-/// Ports that servers of a cluster use unless their settings say otherwise.
+/// The default ports of the cluster's servers.
 const CLUSTER_PORTS: [u16; 3] = [4789, 50051, 50052];
 
-/// Connections to `port` of any host lead to `guest_port` of the VM.
+/// Connections to `port` of any host are forwarded to `guest_port` of the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExposedPort {
     /// Unique in the cluster.
@@ -25,7 +25,7 @@ pub struct ExposedPort {
 }
 
 impl ExposedPort {
-    /// Whether only an admin may open it: people and programs take what answers there for the hosts themselves.
+    /// Whether only an admin may expose it: a guest on this port could impersonate the hosts.
     pub fn requires_admin(self) -> bool {
         let port = self.port.get();
         CLUSTER_PORTS.contains(&port) || (port < 1024 && !WEB_PORTS.contains(&port))
@@ -39,10 +39,7 @@ pub(super) fn check(ports: &[ExposedPort], checks: &mut Validator) {
         if let Some((port, purpose)) = RESERVED_PORTS.iter().find(|(port, _)| exposed.port.get() == *port) {
             checks.reject(
                 field(index),
-                format!(
-                    "is {port}, which is reserved for {purpose}: choose another port, such as \
-                     20{port}"
-                ),
+                format!("is {port}, which is reserved for {purpose}: choose another port, such as 20{port}"),
             );
         }
     }

@@ -112,7 +112,7 @@ pub struct VmSpecFields {
     /// A TPM 2.0. Its state is beside the first disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tpm: bool,
-    /// Ports that people reach through every host.
+    /// Ports that every host forwards to the guest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposed_ports: Vec<ExposedPort>,
     /// The only ports at which the VM accepts connections. `None`: all.
@@ -121,11 +121,11 @@ pub struct VmSpecFields {
     /// When VMs that depend on this one may start. `None`: once its guest agent has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_when: Option<ReadyCondition>,
-    /// How many hosts have the disks that the VM writes to.
+    /// The number of replicas of the VM's writable disks, including the primary.
     #[serde(default = "replicas::one", skip_serializing_if = "replicas::is_one")]
     #[serde(rename = "copies")]
     pub replicas: u32,
-    /// For people: what the VM is for.
+    /// Free text that describes the VM.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub notes: String,
 }
@@ -187,8 +187,8 @@ impl VmSpecFields {
 pub struct VmSpec(VmSpecFields);
 
 impl VmSpec {
-    /// The same specification, with the lists whose order means nothing in the order of another specification. Devices
-    /// are matched by name, so their position in the guest does not depend on their order in a request.
+    /// Returns this spec with its unordered lists sorted like those of `other`. Devices are matched by name, so their
+    /// position in the guest does not depend on their order in a request.
     #[must_use]
     pub fn ordered_as(&self, other: &Self) -> Self {
         fn order<T, K: PartialEq>(list: &mut [T], other: &[T], key: impl Fn(&T) -> &K) {
@@ -393,7 +393,7 @@ impl From<VmSpec> for VmSpecFields {
     }
 }
 
-/// What a new VM with an image or an ISO gets unless its owner chooses: enough for every image of the catalogue.
+/// The defaults for a new VM with an image or an ISO. They suffice for every image in the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmDefaults {
     pub vcpus: u32,

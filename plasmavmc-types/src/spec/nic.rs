@@ -31,7 +31,7 @@ pub struct Nic {
     /// The address in a private network. The cluster chooses one if the user names none, and the VM keeps it for life.
     #[serde(default)]
     pub address: Option<Ipv4Addr>,
-    /// The most MiB per second in each direction. `None`: no limit.
+    /// The limit in MiB per second, in each direction. `None`: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_mb: Option<NonZeroU64>,
 }
@@ -118,7 +118,7 @@ pub enum NicModel {
     E1000,
 }
 
-/// The address of one network card: never a group address, never all zero.
+/// The MAC address of a NIC: never multicast, never all zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct MacAddress([u8; 6]);

@@ -107,7 +107,7 @@ pub enum HaPolicy {
 #[serde(rename_all = "snake_case")]
 pub enum RestartPolicy {
     Never,
-    /// Restart, with growing pauses, at most `tries` times within any `window_s` seconds.
+    /// Restart with backoff, at most `tries` times within any `window_s` seconds.
     OnCrash {
         tries: u32,
         window_s: u32,
@@ -149,8 +149,8 @@ pub struct Dependency {
 pub enum DependencyCondition {
     /// The VM is running.
     Running,
-    /// What its `ready_when` names has happened since this boot. Without that, its guest agent has answered; without an
-    /// agent, the same as `running`.
+    /// Its `ready_when` check has passed in this boot. Without a check, its guest agent has answered; without an agent,
+    /// the same as `running`.
     #[default]
     Ready,
 }

@@ -28,7 +28,7 @@ impl AllowedPorts {
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&port))
     }
 
-    /// The same ports, and others.
+    /// These ports plus `others`.
     #[must_use]
     pub fn union(&self, others: impl IntoIterator<Item = NonZeroU16>) -> Self {
         let others = others.into_iter().map(|port| (port.get(), port.get()));

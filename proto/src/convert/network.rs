@@ -8,7 +8,7 @@ use plasmavmc_types::{
 
 use crate::api;
 
-/// Where the card of a host usually is, if it is in a bridge.
+/// The conventional name of the bridge that contains a host's NIC.
 const DEFAULT_BRIDGE: &str = "br0";
 
 impl From<&Network> for api::Network {
@@ -37,7 +37,7 @@ impl From<&Network> for api::Network {
     }
 }
 
-/// Reads a network. `free` completes a private one: it returns a number, and the subnet if none is wanted.
+/// Reads a network. For a private one, `free` allocates a number, and a subnet if none is requested.
 pub fn network_from_api(
     network: api::Network,
     free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,

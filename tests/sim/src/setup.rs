@@ -25,7 +25,7 @@ pub struct HostSetup {
     /// A machine with a copy of this host's disk: the same host id on another machine.
     pub clone_of: Option<usize>,
     pub memory_mb: u64,
-    /// Local milliseconds per million real ones, in thousands: 1000000 is exact.
+    /// Local milliseconds per million real ones: 1000000 is exact.
     pub rate_ppm: u64,
     pub wall_skew_ms: u64,
     pub shared_pool: bool,

@@ -1,4 +1,4 @@
-//! The peer: a separate libvirt daemon in its own mount namespace, so that it does not touch the host's.
+//! The benchmark baseline: a separate libvirt daemon in its own mount namespace, so that it does not touch the host's.
 
 use std::io::BufRead;
 use std::path::Path;
@@ -96,7 +96,7 @@ impl Libvirt {
         Ok(())
     }
 
-    /// The same, with a guest that executes.
+    /// Starts and destroys a running guest. Returns both durations in milliseconds.
     pub async fn time_start_stop(&self) -> Result<(f64, f64)> {
         self.time_create_destroy(&["create", &self.domain])
     }
@@ -113,7 +113,7 @@ impl Libvirt {
 
 impl Drop for Libvirt {
     fn drop(&mut self) {
-        // If this fails, the VM still ends: it runs in the directory of the place, which ends all its processes.
+        // If this fails, the VM still ends: it runs in the test's sandbox, which kills all its processes.
         let _ = self.virsh(&["destroy", "bench"]);
         let _ = self.daemon.kill();
         let _ = self.daemon.wait();

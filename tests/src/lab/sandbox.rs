@@ -1,7 +1,7 @@
 //! The directory of a cluster, and the cleanup of all processes that run in it.
 //!
-//! A small process waits until a pipe from the owner closes. That happens when the owner drops the site, and also when
-//! the owner is killed. So there is only one way of cleaning up, and every test run uses it.
+//! A small process waits until a pipe from the owner closes. That happens when the owner drops the sandbox, and also
+//! when the owner is killed. So there is only one way of cleaning up, and every test run uses it.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt;
@@ -50,7 +50,7 @@ impl Sandbox {
         &self.directory
     }
 
-    /// Every QEMU whose working directory is below a directory of the site.
+    /// Every QEMU whose working directory is below a directory of the sandbox.
     pub fn qemus(&self, below: &Path) -> Vec<Pid> {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());

@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
 
-/// The test runner does not wait for the stacks of hundreds.
+/// The test runner would not wait for the stacks of hundreds of QEMUs.
 const MAX_QEMUS: usize = 6;
 
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Adds the directory of a lab or a site of this process.
+/// Adds the directory of a lab or a sandbox of this process.
 pub fn register_directory(directory: &Path) {
     static HOOKS: Once = Once::new();
     let mut directories = DIRECTORIES.lock();
@@ -39,7 +39,7 @@ pub fn register_directory(directory: &Path) {
     });
 }
 
-/// Prints them to stderr.
+/// Prints the stacks of the QEMUs to stderr.
 pub fn print() {
     let directories = DIRECTORIES.lock().clone();
     for directory in directories {

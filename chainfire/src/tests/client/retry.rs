@@ -12,7 +12,7 @@ use super::Client;
 use crate::kv::KvError;
 use crate::wire::{CallKind, error_from_status};
 
-/// The growing pauses after each round in which every member was tried once.
+/// The backoff applies after each round in which every member was tried once.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// A shorter attempt could only replace a known error by a timeout.
@@ -108,8 +108,8 @@ impl Client {
         answer: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, CallFailure> {
         let started = Instant::now();
-        // A read that hangs is retried on another member in time. A write that hangs may have been carried out, so
-        // there is no benefit in giving it up early.
+        // A hung read is retried on another member in time. A hung write may have been applied, so abandoning it early
+        // gains nothing.
         let until = match kind {
             CallKind::Read => deadline.min(started + self.inner.options.read_attempt_timeout),
             CallKind::Write => deadline,
@@ -150,7 +150,7 @@ fn with_address(error: KvError, address: &str) -> KvError {
     }
 }
 
-/// Pauses that double each time. Each is shortened by a random amount, so that clients do not retry all at once.
+/// Exponential backoff with jitter, so that clients do not all retry at once.
 #[derive(Debug)]
 pub(super) struct RetryBackoff {
     max_delay: Duration,

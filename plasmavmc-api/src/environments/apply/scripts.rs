@@ -19,9 +19,9 @@ use crate::error::ApiError;
 
 /// How long an agent may take to answer, from when its VM runs.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// One that should answer already gets this time.
+/// The minimum wait, for an agent that should already be responding.
 const MIN_AGENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Answers of an agent that will not run anything later either.
+/// Error reasons for which a retry is useless.
 const PERMANENT_ERRORS: [&str; 3] = ["AGENT_FORBIDS", "GUEST_REFUSED", "VM_NOT_FOUND"];
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT_S: u32 = 10;
@@ -176,7 +176,7 @@ impl ApplyRun {
         }
     }
 
-    /// Writes down that a script does not have to run again.
+    /// Records that a script does not have to run again.
     async fn record_success(&self, script: &PlannedScript) -> Result<(), ApiError> {
         let notes = self.backend.change(|view| {
             let stored = view.environments.get(&self.name);

@@ -1,4 +1,4 @@
-//! Carries out single changes, with the functions behind the calls for them.
+//! Executes single changes, using the same functions as the API calls.
 
 use std::time::Duration;
 
@@ -26,17 +26,17 @@ use crate::vms::action::{VmActionRequest, act};
 use crate::vms::{create, update};
 use crate::{images, networks};
 
-/// For how long a call is made again that finds no quorum, or whose outcome is not known.
+/// How long a call is retried while there is no quorum or its outcome is unknown.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a call may take. It only writes something down.
+/// The timeout of a call, which only writes to the store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often to look why a VM does not start, while its operation says nothing.
+/// How often to check why a VM does not start, while its operation reports no step.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a restart waits for the VMs that its VM needs.
+/// How long a restart waits for the VM's dependencies.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Whether the same call may succeed in a moment. Its request id sees to it that it counts once.
+/// Whether a retry may succeed. The request id makes the call idempotent.
 fn is_transient(error: &ApiError) -> bool {
     let ApiError::Kv(error) = error else {
         return matches!(error, ApiError::CacheBehind(_) | ApiError::Contended { .. });
@@ -87,13 +87,13 @@ impl ApplyRun {
                 return self.create_vm(index, new).await;
             }
             ApiAction::DeleteVm(deletion) => return self.delete_vm(index, deletion).await,
-            // It has its own way to fail.
+            // Scripts are run separately, because their errors include output.
             ApiAction::RunScript(_) => {}
         }
         Ok(String::new())
     }
 
-    /// Makes a call, again if need be, while there is room for it.
+    /// Makes a call within the concurrency limit, and retries on transient errors.
     pub(super) async fn with_retry<T, F>(&self, call: impl Fn() -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, ApiError>>,
@@ -117,7 +117,7 @@ impl ApplyRun {
         }
     }
 
-    /// The id of a call for a change: if its answer is lost, the next try does not do it twice.
+    /// The idempotency key of a call, so that a retry after a lost response does not repeat the change.
     fn request_id(&self, index: usize, call: &str) -> String {
         format!("apply-{}-{index}-{call}", self.id)
     }
@@ -177,7 +177,7 @@ impl ApplyRun {
         }
     }
 
-    /// Waits until a VM that runs has what it needs for its next start, so that it is not stopped only to wait.
+    /// Waits until a running VM's dependencies are met, so that it is not stopped only to wait for them.
     async fn wait_for_dependencies(&self, index: usize, vm: VmId) -> Result<(), Status> {
         let deadline = Instant::now() + DEPENDENCY_TIMEOUT;
         while let Some(waits) = self
@@ -212,8 +212,8 @@ impl ApplyRun {
         update.await.map(drop)
     }
 
-    /// Stops or restarts a VM. Its guest is asked first; if it cannot be, or does not power off, the plug is pulled, if
-    /// that is allowed.
+    /// Stops or restarts a VM gracefully. If the guest is unreachable or does not power off, uses force where that is
+    /// allowed.
     async fn power_off(
         &self,
         index: usize,
@@ -260,7 +260,7 @@ impl ApplyRun {
         self.wait_for_operation(index, id).await
     }
 
-    /// Waits for the end of an operation, and tells its steps.
+    /// Waits for an operation to finish, and reports its steps.
     async fn wait_for_operation(&self, index: usize, id: OperationId) -> Result<String, Status> {
         let mut seen = 0;
         loop {
@@ -303,7 +303,7 @@ impl ApplyRun {
         }
     }
 
-    /// Tells what a VM waits for.
+    /// Reports what a VM is waiting for.
     fn report_wait_reason(&self, index: usize, id: OperationId) {
         let reason = self.backend.read_with_heartbeats(|view, heartbeat_ages| {
             let operation = &view.operations.get(&id)?.value;

@@ -36,7 +36,7 @@ pub struct RenderedPlan {
     pub digest: String,
     /// What it will have created.
     pub creates: BTreeSet<EnvironmentObject>,
-    /// For people.
+    /// Messages for the user.
     pub notes: Vec<String>,
 }
 

@@ -253,7 +253,7 @@ fn parse_scripts(
     scripts.collect()
 }
 
-/// Asks for what the cluster has chosen for a VM that is created again.
+/// Makes the request of a rebuilt VM keep the values that the cluster had assigned.
 fn keep_assigned_values(mut request: CreateVmRequest, update: &PlannedUpdate) -> CreateVmRequest {
     let (record, desired) = (&update.before.value, &update.spec);
     for nic in &mut request.nics {

@@ -234,7 +234,7 @@ impl PlanRenderer<'_> {
         }
     }
 
-    /// A specification for people, without what the cluster chooses only when it makes the change.
+    /// A specification for display, without the values that the cluster assigns only when it applies the change.
     fn display_spec(&self, spec: &VmSpec, declared: &CreateVmRequest, before: Option<&VmSpec>) -> api::VmSpec {
         let mut rendered = self.with_vm_names(spec);
         let before = before.map(api::VmSpec::from).unwrap_or_default();
@@ -316,7 +316,7 @@ fn kept_disks_hint(view: &ClusterView, spec: &VmSpec) -> String {
     )
 }
 
-/// Says which volumes the VM gives up, although nothing is deleted.
+/// Says which volumes will be detached from the VM, but not deleted.
 fn detached_volumes_note(old: &VmSpec, new: &VmSpec) -> String {
     let kept = new.own_volumes();
     let is_lost = |disk: &&Disk| disk.own_volume().is_some_and(|volume| !kept.contains(&volume));
@@ -329,8 +329,7 @@ fn detached_volumes_note(old: &VmSpec, new: &VmSpec) -> String {
     match lost.is_empty() {
         true => String::new(),
         false => format!(
-            "the current volumes of disks {} will be detached: they remain in their pools with \
-             their data",
+            "the current volumes of disks {} will be detached: they remain in their pools with their data",
             lost.join(", ")
         ),
     }

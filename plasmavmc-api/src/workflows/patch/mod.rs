@@ -23,13 +23,13 @@ const START_SCRIPT: &str = include_str!("begin.sh");
 const WORKER_SCRIPT: &str = include_str!("work.sh");
 const STATUS_SCRIPT: &str = include_str!("follow.sh");
 
-/// How long a guest may be silent, or busy with other packages. A dry run reports that instead.
+/// How long a guest may be unresponsive, or busy with another package operation. A dry run reports that instead.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(10);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
-/// Returns a remark for people, or why the guest was skipped.
+/// Returns a note for the user, or why the guest was skipped.
 pub async fn run(item: &ItemContext<'_>, patch: GuestPatch) -> Result<String, ApiError> {
     let mut guest = GuestPatcher { item, patch };
     match guest.update().await.map_err(OperationError::from) {
@@ -161,10 +161,7 @@ impl GuestPatcher<'_> {
                 PatchStatus::Running => Ok(Err(step.to_owned())),
                 PatchStatus::Failed(why) => Err(precondition_error(
                     "PATCH_FAILED",
-                    format!(
-                        "package {part} failed (see /var/log/plasmavmc-patch.log in the guest): \
-                         {why}"
-                    ),
+                    format!("package {part} failed (see /var/log/plasmavmc-patch.log in the guest): {why}"),
                 )),
             }
         };

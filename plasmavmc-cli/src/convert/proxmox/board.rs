@@ -108,8 +108,7 @@ pub fn convert_firmware(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
         }
         vm.add_difference(
             "efidisk0",
-            "UEFI boot entries are reset; if the guest does not boot, start its boot loader in \
-             `vm screen`",
+            "UEFI boot entries are reset; if the guest does not boot, start its boot loader in `vm screen`",
         );
     }
     if config.take("tpmstate0").is_some() {

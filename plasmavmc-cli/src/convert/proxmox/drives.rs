@@ -1,4 +1,5 @@
-//! Disks and CD-ROM drives. A disk is made from an image, which people bring along with the commands beside it.
+//! Disks and CD-ROM drives. A disk is created from an image, which the user imports with the commands printed next to
+//! it.
 
 use plasmavmc_types::DiskSerial;
 
@@ -160,16 +161,14 @@ fn report_remaining(vm: &mut ConvertedVm, name: &str, drive: Properties) {
 
 /// The commands that bring the content of a disk to the cluster.
 fn import_commands(volume: &str, image: &str) -> Vec<String> {
-    // Said here, because a guest could write the header of another format into a raw disk.
+    // The format is explicit, because a guest could write the header of another format into a raw disk.
     let format = ["qcow2", "vmdk"]
         .into_iter()
         .find(|ending| volume.ends_with(&format!(".{ending}")));
     let format = format.unwrap_or("raw");
     let volume = shell_quote_if_needed(volume);
     vec![
-        "To copy this disk, stop the VM, convert the disk on the Proxmox host, then import the \
-         file:"
-            .to_owned(),
+        "To copy this disk, stop the VM, convert the disk on the Proxmox host, then import the file:".to_owned(),
         format!("  qemu-img convert -p -f {format} -O qcow2 \"$(pvesm path {volume})\" {image}.qcow2"),
         format!("  plasmavmc image import {image}.qcow2"),
     ]

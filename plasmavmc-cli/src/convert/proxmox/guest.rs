@@ -6,8 +6,8 @@ use super::super::environment::{ConvertedVm, entry};
 use super::text::{ProxmoxConfig, percent_decode};
 use crate::fields::{Mapping, Node};
 
-/// The guest of a VM is set up already, and would be set up anew with `cloud_init`: with new SSH host keys, and
-/// addresses from DHCP. So it gets these settings only as a comment. The copies of a template need them.
+/// A VM's guest is already configured, and `cloud_init` would reconfigure it, with new SSH host keys and DHCP
+/// addresses. So it gets these settings only as a comment. Clones of a template need them.
 pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     let is_template = config.take("template").is_some_and(|setting| setting.is_on());
     if let Some(setting) = config.take("ostype").filter(|setting| setting.value.starts_with('w')) {
@@ -23,7 +23,7 @@ pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
         );
         vm.set("cloud_init", settings);
     } else {
-        // Without this, `apply` has every guest set up that is made from an image.
+        // Without this, `apply` enables cloud-init for every guest that is created from an image.
         vm.set("cloud_init", Node::Null);
         if !settings.is_empty() {
             let why = "cloud-init has already configured this guest. To run it again, with new SSH host \

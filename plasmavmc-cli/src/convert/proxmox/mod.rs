@@ -80,7 +80,7 @@ pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Re
     Ok(())
 }
 
-/// Finds what a converted VM brings along.
+/// Collects the volumes and settings that are imported with a converted VM.
 pub fn prepare_import(
     mut vm: CreateVmRequest,
     mut notes: Vec<String>,
@@ -175,7 +175,7 @@ fn convert_policies(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<
     Ok(())
 }
 
-/// Names what nobody has read.
+/// Reports the settings that were not consumed.
 fn report_remaining(vm: &mut ConvertedVm, mut config: ProxmoxConfig) {
     let sections = std::mem::take(&mut config.sections);
     for section in sections.iter().filter(|section| !section.starts_with("special:")) {

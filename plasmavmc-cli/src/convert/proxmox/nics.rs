@@ -1,4 +1,4 @@
-//! Network cards. They keep their hardware addresses, by which guests and routers know them.
+//! Network cards. They keep their MAC addresses, by which guests and routers identify them.
 
 use plasmavmc_types::MacAddress;
 

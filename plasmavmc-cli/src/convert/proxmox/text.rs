@@ -89,7 +89,7 @@ impl ProxmoxConfig {
         self.take(key).map_or(Ok(default), |setting| setting.number())
     }
 
-    /// Everything that nobody took.
+    /// The settings that were not consumed.
     pub fn remaining(self) -> Vec<Setting> {
         self.settings
     }
@@ -138,7 +138,7 @@ impl Properties {
         Some(self.0.remove(index).1)
     }
 
-    /// Everything that nobody took, as pairs of key and value.
+    /// The key-value pairs that were not consumed.
     pub fn remaining(self) -> Vec<(String, String)> {
         self.0
     }

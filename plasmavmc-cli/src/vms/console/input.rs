@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 
 /// Ctrl-], as in telnet and virsh.
 const DETACH_KEY: u8 = 0x1d;
-/// How many pieces may wait to be sent; more input stays in the pipe.
+/// Capacity of the send queue; further input stays in the pipe.
 const MAX_QUEUED_CHUNKS: usize = 16;
 
 /// A piece of input.

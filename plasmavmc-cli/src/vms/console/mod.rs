@@ -1,7 +1,7 @@
 //! `plasmavmc vm console`: a terminal on the serial port of a VM, on any host.
 //!
-//! Earlier output is printed first. Ctrl-] leaves. The terminal settings are restored on every way out: the end of the
-//! session, a failure, a panic, a signal.
+//! Earlier output is printed first. Ctrl-] detaches. The terminal settings are restored on every exit path: end of
+//! session, error, panic or signal.
 
 mod input;
 mod session;

@@ -13,7 +13,7 @@ use super::input::InputEvent;
 use crate::client::{Client, is_retryable};
 use crate::failure::Failure;
 
-/// How many pieces of input may wait for the server.
+/// Capacity of the send queue.
 const MAX_QUEUED_CHUNKS: usize = 16;
 /// How long to look for a server that has the console; the VM's own server may be restarting.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,8 +70,8 @@ impl ConsoleSession {
         })
     }
 
-    /// Copies bytes in both directions until one side ends the session, and reconnects after breaks. `linger`: after
-    /// the end of the input, leave once the guest has been silent for this long.
+    /// Copies bytes in both directions until one side ends the session, reconnecting as needed. `linger`: after EOF on
+    /// the input, detach once the guest has been silent for this long.
     pub async fn relay(
         mut self,
         client: &Client,

@@ -29,8 +29,8 @@ pub struct DeclaredImage {
 }
 
 impl DeclaredImage {
-    /// Why the image has to be pulled, as the end of a sentence; `None`: it is as declared. What is not declared does not
-    /// count, and an image from a file or a disk has no publisher to ask.
+    /// Why the image must be pulled, as the end of a sentence; `None`: it matches the declaration. Undeclared fields
+    /// are ignored, and an image made from a file or a disk has no publisher to pull from.
     pub fn pull_reason(&self, view: &ClusterView) -> Option<&'static str> {
         let Some(existing) = view.images.get(&self.name).map(|existing| &existing.value) else {
             return Some("");
@@ -55,7 +55,7 @@ pub struct DeclaredNetwork {
     pub has_subnet: bool,
 }
 
-/// What relates a declared VM to other objects.
+/// A declared VM and its references to other objects.
 pub struct DeclaredVm {
     pub index: usize,
     pub name: VmName,

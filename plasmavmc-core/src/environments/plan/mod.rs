@@ -1,10 +1,10 @@
-//! What has to change until the cluster has what is declared. The same rules apply as to single calls, so the plan
-//! promises nothing that these refuse.
+//! Plans the changes that bring the cluster to the declared state. The admission rules of single calls apply, so the
+//! plan contains nothing that those would reject.
 //!
 //! ```text
 //!   the stored data --copied--> a draft <-- images, networks, VMs: each is added as soon as it is planned
 //! ```
-//! So later objects can name earlier ones that do not exist yet.
+//! Planned objects are added to a draft of the view, so later objects can refer to earlier ones that do not exist yet.
 //!
 //! Must never: plan to delete or replace a disk unless the caller has said so.
 
@@ -31,7 +31,7 @@ use crate::vms::lifecycle::Rejection;
 pub struct ApplyPlan {
     pub changes: Vec<ApplyChange>,
     pub unchanged: u32,
-    /// What it will have created.
+    /// The objects that applying the plan creates.
     pub creates: BTreeSet<EnvironmentObject>,
     pub notes: Vec<String>,
     /// The cluster with all planned objects.
@@ -42,7 +42,7 @@ pub struct ApplyChange {
     pub step: ApplyAction,
     pub prerequisites: Vec<Prerequisite>,
     pub reason: String,
-    /// The option without which nothing is applied; empty if there is none.
+    /// The option that the caller must set for the plan to be applied; empty if there is none.
     pub required_option: &'static str,
 }
 
@@ -87,7 +87,7 @@ pub enum ApplyAction {
 pub struct PlannedUpdate {
     pub before: Stored<VmRecord>,
     pub spec: VmSpec,
-    /// Why this takes new disks, if it does.
+    /// Why the update requires new disks, if it does.
     rebuild_reason: Option<AdmissionError>,
 }
 
@@ -116,7 +116,7 @@ pub struct PlannedScript {
     pub declared: DeclaredScript,
 }
 
-/// What has to be reached before another change begins.
+/// How far a change must have progressed before a dependent change begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeStage {
     /// The object exists. A new VM may still be starting.
@@ -139,7 +139,7 @@ impl Prerequisite {
     }
 }
 
-/// Plans an environment. `checks` has the mistakes that were found while it was parsed.
+/// Plans an environment. `checks` has the validation errors from parsing it.
 pub fn plan(
     view: &ClusterView,
     admission: AdmissionControl<'_>,
@@ -167,7 +167,7 @@ pub fn plan(
     };
     declared.images.iter().for_each(|image| planner.plan_image(image));
     let mut networks: Vec<usize> = (0..declared.networks.len()).collect();
-    // The cluster must not choose a subnet for one that another one declares.
+    // Explicit subnets first, so that none of them is assigned automatically to another network.
     networks.sort_by_key(|index| !declared.networks[*index].has_subnet);
     for index in networks {
         if let Err(error) = planner.plan_network(index) {
@@ -191,16 +191,16 @@ struct EnvironmentPlanner<'a> {
     requests: &'a dyn RequestConverter,
     /// What is stored.
     view: &'a ClusterView,
-    /// The same as the caller may know it, with everything that is planned so far.
+    /// The view as the caller may see it, plus everything planned so far.
     draft: ClusterView,
     /// What the environment has created before.
     previous: Option<&'a Environment>,
     checks: Validator,
     changes: Vec<ApplyChange>,
     unchanged: u32,
-    /// The positions of the changes that objects need, by kind and name. `scripts`: the last one in a VM.
+    /// The index of each object's change, by kind and name. For `scripts`, that of the VM's last script.
     change_indexes: BTreeMap<(&'static str, String), usize>,
-    /// Exposed ports that declared VMs give up, with the names of these VMs.
+    /// Exposed ports that declared VMs release, with the names of these VMs.
     freed_ports: BTreeMap<u32, String>,
     /// The position of the last change that restarts a VM.
     last_restart: Option<usize>,
@@ -274,9 +274,8 @@ impl EnvironmentPlanner<'_> {
             return Err(AdmissionError::Field {
                 field: "name".to_owned(),
                 problem: format!(
-                    "is {name}, but this network already exists with different settings, and only \
-                     its bridges can be changed. Declare its current settings, or choose another \
-                     name"
+                    "is {name}, but this network already exists with different settings, and only its bridges can be \
+                     changed. Declare its current settings, or choose another name"
                 ),
             });
         }

@@ -1,5 +1,5 @@
-//! What the environment has created and no longer declares. It is deleted if the caller has said so, and mentioned
-//! otherwise.
+//! Objects that the environment created and no longer declares. They are deleted if the caller requested pruning, and
+//! reported otherwise.
 //!
 //! Must never: delete a VM that a declared one refers to. Afterwards the same files would be invalid.
 
@@ -55,7 +55,7 @@ impl<'a> EnvironmentPlanner<'a> {
         Ok(())
     }
 
-    /// Says what could be deleted.
+    /// Adds a note that lists what pruning would delete.
     fn warn_undeclared(&mut self, undeclared: &[&EnvironmentObject]) {
         let vms = undeclared.iter().filter_map(|object| match object {
             EnvironmentObject::Vm { id, .. } => Some(*id),

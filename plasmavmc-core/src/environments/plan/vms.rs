@@ -22,7 +22,7 @@ use crate::vms::lifecycle::{Rejection, check_deletion_protection};
 
 /// A declared VM.
 pub(super) struct DraftVm<'a> {
-    /// Where it stands in the request.
+    /// Its field path in the request.
     pub field: String,
     pub name: VmName,
     /// The id that it will have.
@@ -169,7 +169,7 @@ impl EnvironmentPlanner<'_> {
         objects.any(|object| matches!(object, EnvironmentObject::Vm { id, .. } if *id == vm))
     }
 
-    /// The names of the VMs that have to give up a port before this one can have it.
+    /// The names of the VMs that must release a port before this one can use it.
     fn previous_port_owners(&self, vm: &DeclaredVm) -> impl Iterator<Item = &String> {
         vm.exposed_ports.iter().filter_map(|port| self.freed_ports.get(port))
     }
@@ -217,7 +217,7 @@ impl EnvironmentPlanner<'_> {
                 // An affinity rule can name an existing VM at any time.
                 (*is_new || reference.relation != VmRelation::Affinity).then_some(*at)
             });
-            // That a VM refers to itself is told by its own field.
+            // A self-reference is reported by the validation of its field.
             all.filter(|at| *at != own).collect::<BTreeSet<usize>>()
         });
         let mut needs: Vec<BTreeSet<usize>> = needs.collect();
@@ -251,7 +251,7 @@ impl EnvironmentPlanner<'_> {
             .iter()
             .map(|name| self.change_index("network", name));
         let mut after: Vec<Prerequisite> = images.chain(networks).flatten().map(Prerequisite::done).collect();
-        // The time for a start is limited, so it must not begin long before the start of a VM that has to come first.
+        // A start has a timeout, so it must not begin long before its dependencies have started.
         let starts = vm.is_new || start_failure(&self.draft, vm.id).is_some();
         for reference in &vm.declared.references {
             let until = if starts && reference.relation != VmRelation::Affinity {
@@ -281,7 +281,7 @@ impl EnvironmentPlanner<'_> {
             Some(update) if update.rebuild_reason.is_some() => self.create_vm(vm, Some(update), after),
             Some(update) => self.update_vm(vm, update, after),
             None if vm.is_new => self.create_vm(vm, None, after),
-            // Its mistakes are noted already.
+            // Its errors are already recorded.
             None => Ok(()),
         }
     }
@@ -309,7 +309,7 @@ impl EnvironmentPlanner<'_> {
             });
         }
 
-        // More is accepted of a VM that exists. Once it is deleted, it is too late for a refusal.
+        // Admission is stricter for a new VM than for an existing one, so check before the old one is deleted.
         let new = self.requests.new_vm(&self.draft, index, replaces.as_ref())?;
         let (spec, number, _) = self.admission.create(&self.draft, &self.draft, id, new)?;
         self.add_to_draft(id, spec.clone(), number)?;
@@ -396,7 +396,7 @@ impl EnvironmentPlanner<'_> {
             );
         }
         let mut conditions = status.iter().flat_map(|status| &status.conditions);
-        // Of an earlier change.
+        // Pending changes from an earlier update.
         let pending = conditions.find(|condition| condition.name.as_str() == RESTART_REQUIRED);
         let pending = pending.map(|pending| pending.text.clone());
         if self.declared.restart && (pending.is_some() || !pending_fields.is_empty()) {
@@ -477,9 +477,8 @@ impl EnvironmentPlanner<'_> {
                 return Err(AdmissionError::Field {
                     field: "name".to_owned(),
                     problem: format!(
-                        "is {}, which belongs to user {name}. Choose another name, or declare its \
-                         label {key}={value}. To take over this VM with its disks, remove that \
-                         label from it first",
+                        "is {}, which belongs to user {name}. Choose another name, or declare its label {key}={value}. \
+                         To take over this VM with its disks, remove that label from it first",
                         old.name
                     ),
                 });

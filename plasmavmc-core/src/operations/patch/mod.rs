@@ -29,10 +29,10 @@ pub enum RebootRequirement {
     Needed,
 }
 
-/// What a guest is like, as `look.sh` says.
+/// The state of a guest, as `look.sh` reports it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct GuestInspection {
-    /// An earlier update is still at work in the guest.
+    /// An earlier update is still running in the guest.
     pub update_in_progress: bool,
     /// Why nothing can be installed just now.
     pub blocked: Option<String>,
@@ -83,12 +83,12 @@ pub fn parse_inspection(output: &str) -> GuestInspection {
     inspection
 }
 
-/// How the work in the guest goes, as `follow.sh` says.
+/// The status of the update in the guest, as `follow.sh` reports it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PatchStatus {
     Running,
     Done,
-    /// With what it said last.
+    /// With the tail of its output.
     Failed(String),
 }
 

@@ -1,10 +1,11 @@
-//! What the owner does: it starts QEMU, keeps the set of copies equal to those that QEMU writes to, brings others back,
-//! and lets the guest go on.
+//! The primary's decisions: it starts QEMU, keeps the in-sync set equal to the replicas that QEMU writes to, resyncs
+//! the others, and resumes the guest.
 //!
-//! A copy that leaves the set leaves the record first, and QEMU second. A copy that enters is complete, written to by
-//! QEMU and flushed first, and in the record last. So the record never names a copy that lacks an acknowledged write.
+//! A leaving replica is removed from the record first, and from QEMU second. A joining replica is complete, written to
+//! by QEMU and flushed first, and recorded last. So the record never lists a replica that lacks an acknowledged write.
 //!
-//! Must never: return [`PrimaryAction::Continue`] in more than one place, or while a copy in the set is not written to.
+//! Must never: return [`PrimaryAction::Continue`] in more than one place, or while a replica in the set is not written
+//! to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,27 +17,27 @@ use crate::transaction::Transaction;
 mod set;
 mod start;
 
-/// What the owner sees.
+/// The input of the primary's decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct PrimaryInput<'a> {
     pub set: &'a ReplicaSet<'a>,
     pub host: HostId,
     pub boot: BootId,
-    /// Whether the files of its copy are in place and can be written.
+    /// Whether the files of the local replica exist and are writable.
     pub has_disks: bool,
-    /// Whether this run of the server knows the outcome of the last commit about the VM. `false` after a restart.
+    /// Whether this server process knows the outcome of the last commit about the VM. `false` after a restart.
     pub is_commit_resolved: bool,
-    /// The epoch at which QEMU ended by [`PrimaryAction::Quit`], so that all copies in the set are equal.
+    /// The epoch at which QEMU ended by [`PrimaryAction::Quit`], leaving all replicas in the set identical.
     pub flushed_at: Option<ReplicaEpoch>,
-    /// How long no copy has been there.
+    /// How long no in-sync replica has been available.
     pub unavailable_ms: u64,
     pub now_ms: u64,
-    /// The hosts to which copying has just failed. They are tried again later.
+    /// The hosts whose resync has just failed. They are retried later.
     pub failed_hosts: &'a BTreeSet<HostId>,
     pub qemu: Option<&'a PrimaryQemu>,
 }
 
-/// The QEMU of the VM on this host, and what this run of the server does with it.
+/// The VM's QEMU on this host, and what this server process is doing with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrimaryQemu {
     pub guest: GuestRunState,
@@ -44,14 +45,14 @@ pub struct PrimaryQemu {
     pub is_frozen: bool,
     /// QEMU has paused the guest because this host's own disk returned an error.
     pub has_failed_disk: bool,
-    /// The replicas that are part of the disks in QEMU.
+    /// The replicas attached to QEMU's disks.
     pub replicas: BTreeMap<HostId, AttachedReplica>,
     pub resync: Option<Resync>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GuestRunState {
-    /// It runs, or it is not for the keeper to resume.
+    /// Running, or paused for a reason that the keeper does not handle.
     Running,
     /// QEMU has paused it because of an error, or this server has.
     Paused,
@@ -68,7 +69,7 @@ pub struct AttachedReplica {
     pub is_healthy: bool,
 }
 
-/// A copy that this run of the server brings back.
+/// A resync run by this server process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resync {
     pub to: HostId,
@@ -106,13 +107,13 @@ pub enum PrimaryAction {
     /// Commit this, and if it succeeds, start QEMU with its guest paused.
     Start(Box<Transaction>),
     Kill,
-    /// Add a replica that is equal: nothing is copied. If it does not succeed in time, [`AttachedReplica::is_healthy`] is false.
+    /// Attach an identical replica without copying. On timeout, [`AttachedReplica::is_healthy`] is false.
     Attach(HostId),
     /// Pause the guest, and take a replica out of all disks.
     Detach(HostId),
-    /// Commit this, and if it succeeds, copy to the export with this number. If `full`, all data is compared. Otherwise it
-    /// is enough to copy what QEMU has noted as written since it last copied to this replica, or attached it: also what
-    /// the replica has answered, because it may not have flushed it.
+    /// Commit this, and on success copy to the export with this number. If `full`, all data is compared. Otherwise only
+    /// the blocks dirtied since QEMU last synced or attached this replica are copied, including acknowledged writes,
+    /// which the replica may not have flushed.
     StartResync {
         commit: Box<Transaction>,
         to: HostId,
@@ -125,11 +126,11 @@ pub enum PrimaryAction {
     Flush(HostId),
     /// Let the guest execute, and retry what has failed.
     Continue,
-    /// Flush all copies, and end QEMU. If a flush fails, QEMU stays.
+    /// Flush all replicas and quit QEMU. If a flush fails, QEMU keeps running.
     Quit,
 }
 
-/// The next action of the owner; `None`: it waits, or all is as it should be.
+/// The primary's next action; `None`: it is waiting, or has nothing to do.
 pub fn step(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
     let replica_set = input.set;
     if replica_set.primary() != input.host || replica_set.is_deleted() {
@@ -179,7 +180,7 @@ fn step_running(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryA
     }
 }
 
-/// The own disk fails, and another host has everything: it takes over.
+/// Fails over to an in-sync host because the local disk has failed.
 fn fail_over_to(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAction> {
     let replica_set = input.set;
     let mut next = replica_set.next_record()?;
@@ -203,7 +204,7 @@ impl PrimaryInput<'_> {
         Some(PrimaryAction::Commit(self.write(next)))
     }
 
-    /// The copies that have to be brought back, and can be.
+    /// The replicas that need a resync and can have one now.
     fn resync_candidates(&self) -> impl Iterator<Item = (HostId, &Replica)> {
         let replicas = self.set.replicas.value.replicas.iter();
         let missing = replicas.filter(|(host, replica)| {

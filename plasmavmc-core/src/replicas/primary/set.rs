@@ -1,6 +1,6 @@
-//! Which copies leave the set and which enter it, while QEMU is there.
+//! Which replicas leave and join the in-sync set while QEMU is running.
 //!
-//! Must never: keep a copy in the set that QEMU does not write to, or whose host has rebooted; let one enter before it
+//! Must never: keep a replica in the set that QEMU does not write to, or whose host has rebooted; admit one before it
 //! was flushed.
 
 use plasmavmc_types::{HostId, Replica, ReplicaEpoch, ReplicaState};
@@ -8,7 +8,7 @@ use plasmavmc_types::{HostId, Replica, ReplicaEpoch, ReplicaState};
 use super::super::mark_out_of_sync;
 use super::{GuestRunState, PrimaryAction, PrimaryInput, PrimaryQemu, Resync, ResyncPhase};
 
-/// Takes a copy out of the record that may lack a write from now on.
+/// Marks a replica as out of sync if it may miss writes from now on.
 pub(super) fn evict_stale(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
     let set = input.set;
     let is_kept = |host: &HostId, entry: &Replica| {
@@ -23,12 +23,12 @@ pub(super) fn evict_stale(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
         .find(|(host, entry)| !is_kept(host, entry))?;
     let mut next = set.next_record()?;
     next.replicas.insert(host, mark_out_of_sync(entry, false, input.now_ms));
-    // The guest is paused and resumed for this, which must not meet the commit of a migration.
+    // This pauses and resumes the guest, which must not race with the commit of a migration.
     next.moving = None;
     input.commit(next)
 }
 
-/// The attempt to bring back this copy, if it is the current one.
+/// The resync of this replica, if it is the current one.
 fn current_resync(qemu: &PrimaryQemu, host: HostId, entry: &Replica) -> Option<Resync> {
     let is_current =
         |resync: &Resync| resync.to == host && resync.export == entry.export && entry.state == ReplicaState::Syncing;
@@ -49,7 +49,7 @@ pub(super) fn admit_or_detach(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> O
             .and_then(|entry| Some((entry, current_resync(qemu, *host, entry)?.step)));
         match current {
             _ if !replica.has_all_disks => return Some(PrimaryAction::Detach(*host)),
-            // The guest goes on first: it has waited long enough.
+            // Resume the guest first, to keep the pause short.
             Some((_, ResyncPhase::Mirroring | ResyncPhase::Flushed)) if qemu.guest == GuestRunState::Paused => {}
             Some((_, ResyncPhase::Mirroring)) => return Some(PrimaryAction::Flush(*host)),
             Some((entry, ResyncPhase::Flushed)) => return admit(input, *host, entry),
@@ -72,7 +72,7 @@ fn admit(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Option<Prim
     input.commit(next)
 }
 
-/// Brings back one copy at a time, and the one that was begun first.
+/// Resyncs one replica at a time, preferring the one in progress.
 pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
     let mut missing = input.resync_candidates();
     let begun = missing.find(|(host, entry)| current_resync(qemu, *host, entry).is_some());
@@ -88,17 +88,17 @@ pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
     }
 }
 
-/// Begins to copy, again if it was interrupted: with a new export, so that nothing of the last attempt arrives late.
+/// Starts or restarts a resync, with a new export so that no write of the previous attempt arrives late.
 fn start_resync(input: &PrimaryInput<'_>, to: HostId, entry: &Replica) -> Option<PrimaryAction> {
     let set = input.set;
     let mut next = set.next_record()?;
-    // The cluster was recovered since, perhaps from a backup: this copy may have more than the record knows.
+    // The cluster was recovered since, perhaps from a backup: this replica may be newer than the record says.
     if entry.export < ReplicaEpoch::floor(set.recovery_generation()) {
         next.replicas.get_mut(&to)?.state = ReplicaState::Diverged;
         return input.commit(next);
     }
     let boot = set.boot_id(to);
-    // What was copied but not flushed is gone, and nobody knows what it was.
+    // Data that was copied but not flushed is lost, and its extent is unknown.
     let has_rebooted = entry.state == ReplicaState::Syncing && entry.boot != boot;
     let (export, needs_full_sync) = (next.epoch, entry.needs_full_sync || has_rebooted);
     let copying = Replica {

@@ -1,13 +1,14 @@
-//! From no QEMU to the moment before the guest's first instruction.
+//! The primary's steps from launching QEMU until just before the guest runs.
 //!
-//! Must never: start from a copy whose host has rebooted while one that has everything is there.
+//! Must never: start from a replica whose host has rebooted while an in-sync one is available.
 
 use plasmavmc_types::{HostId, ReplicaState};
 
 use super::super::mark_out_of_sync;
 use super::{PrimaryAction, PrimaryInput, PrimaryQemu};
 
-/// Whether the guest may read the own copy; `None`: it may not. `Some(true)`: only because nobody has anything better.
+/// Whether the guest may read the local replica. `None`: it may not. `Some(true)`: only as a cold start, because no
+/// better replica is available.
 fn may_read(input: &PrimaryInput<'_>) -> Option<bool> {
     let set = input.set;
     let local = set
@@ -28,7 +29,7 @@ pub(super) fn step_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryActio
         (next.live, next.clean, next.moving) = (false, was_flushed, None);
         return input.commit(next);
     }
-    // A VM that is off still needs QEMU to bring its copies back.
+    // A stopped VM still needs QEMU to resync its replicas.
     let is_at_rest = !set.is_on() && replicas.clean && input.resync_candidates().next().is_none();
     if is_at_rest || !input.has_disks {
         return None;
@@ -39,8 +40,8 @@ pub(super) fn step_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryActio
     Some(PrimaryAction::Start(input.write(next)))
 }
 
-/// After a clean end all copies in the set are equal and are added as they are. Then one commit says who has everything
-/// from now on.
+/// After a clean shutdown all replicas in the set are identical and are attached without a resync. One commit then
+/// records the new in-sync set.
 pub(super) fn step_prelaunch(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
     let set = input.set;
     let Some(is_cold) = may_read(input) else {
@@ -63,7 +64,7 @@ pub(super) fn step_prelaunch(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Op
         if *host == input.host {
             (replica.boot, replica.export) = (Some(input.boot), next.epoch);
         } else if replica.state != ReplicaState::InSync {
-            // This QEMU has not noted what was written before it.
+            // This QEMU has not tracked the writes from before its start.
             replica.needs_full_sync = true;
         } else if !qemu
             .replicas
@@ -75,7 +76,7 @@ pub(super) fn step_prelaunch(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Op
     }
     let mut write = input.write(next);
     if is_cold {
-        // Somebody who comes back at this moment may have more.
+        // A host that comes back at this moment may have newer data.
         let others = set.in_set_except(input.host).map(|(host, _)| host);
         *write = set.expect_sessions(*write, others);
     }

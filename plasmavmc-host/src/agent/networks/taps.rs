@@ -44,8 +44,8 @@ impl HostNetworks {
             .map_err(|source| StartError::Uplink { card, source })
     }
 
-    /// Whether a card gets another limit or other ports while it is in use. The rules for a card on a bridge are
-    /// replaced at once. Those of a direct link are in a namespace of its own, which nobody can enter later.
+    /// Checks that the bandwidth limit and allowed ports of a NIC can change while it is in use. Rules of a bridged NIC
+    /// are replaced at once. Those of a direct link are in a separate namespace, which cannot be entered later.
     pub fn check_rules_updatable(&self, nic: &Nic) -> Result<(), StartError> {
         match self.direct_uplink(nic) {
             Some(card) => Err(StartError::DirectlyAttached { card }),

@@ -31,10 +31,10 @@ use verdict::{PoolPeer, PoolProbeResult, SharingStatus, SharingVerifier};
 
 /// Timeout for a check: the first one runs before a starting host can send heartbeats.
 const CHECK_TIMEOUT: Duration = plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
-/// Interval between two checks, while there is something to find out, and otherwise.
+/// The interval between checks while the verdict may still change, and otherwise.
 const FAST_INTERVAL_MS: u64 = 1000;
 const SLOW_INTERVAL_MS: u64 = 30_000;
-/// For this long after other hosts appear, there is something to find out.
+/// How long the fast interval applies after other hosts appear.
 const FAST_PERIOD_MS: u64 = 60_000;
 
 /// The other live hosts.

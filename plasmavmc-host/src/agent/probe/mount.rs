@@ -55,15 +55,12 @@ fn nfs_problem(mount: &Mount) -> Option<String> {
     }
     if mount.options.iter().any(|option| option == "nolock") {
         return Some(
-            "it is mounted with nolock, which hides file locks from other hosts: remove that \
-             mount option"
-                .to_owned(),
+            "it is mounted with nolock, which hides file locks from other hosts: remove that mount option".to_owned(),
         );
     }
     let local = mount.option_value("local_lock").filter(|local| *local != "none")?;
     Some(format!(
-        "it is mounted with local_lock={local}, which hides file locks from other hosts: remove \
-         that mount option"
+        "it is mounted with local_lock={local}, which hides file locks from other hosts: remove that mount option"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! Carries out decisions, and handles their results.
+//! Executes the actions from `reconcile`, and handles their results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -348,7 +348,7 @@ impl VmManager {
             Err(WriteError::Conflict) => self.back_off(vm),
             Err(error) => {
                 tracing::warn!(%vm, error = %error_chain(&error), "failed to store the VM status");
-                // The transaction may still be committed, and must not meet a launch that it does not know of.
+                // The transaction may still commit, and must not race with a launch that it does not account for.
                 entry.claimed = None;
                 entry.in_doubt_revision = entry.in_doubt_revision.max(entry.expected_status_revision);
                 self.back_off(vm);

@@ -1,4 +1,4 @@
-//! Takes over the VMs that run on this host when the host agent starts, and watches those that cannot be taken over.
+//! Adopts the VMs that run on this host when the host agent starts, and watches those that cannot be adopted.
 //!
 //! Running VMs are taken over first, so that consoles and events are missed for as short a time as possible. Then the
 //! view catches up with everything that was committed before now, because the previous server process may have written
@@ -144,7 +144,7 @@ impl VmManager {
         self.entries.entry(vm).or_default().size = size.unwrap_or_default();
     }
 
-    /// Checks the VMs that could not be taken over: they may be gone by now, or ready to be taken over.
+    /// Rechecks the VMs that could not be adopted: they may have exited or become adoptable.
     pub(super) fn retry_adoptions(&mut self) {
         let left: Vec<VmId> = self
             .entries
@@ -161,7 +161,7 @@ impl VmManager {
         }
     }
 
-    /// Checks after a while whether the VM is gone, or can be taken over. Nothing else is done with the VM meanwhile.
+    /// Checks after a delay whether the VM has exited or can be adopted. No other action runs on the VM meanwhile.
     pub(super) fn retry_adoption(&mut self, vm: VmId, after: Duration) {
         let action_id = self.begin_action(vm, MachineActivity::CleanUp);
         let kvm = self.deps.provisioner.kvm.clone();

@@ -34,7 +34,7 @@ impl VmManager {
                     }
                 }
                 Key::Session(host) if *host == self.deps.host => self.mark_all_dirty(),
-                // The copies on that host may have been lost, or can be brought back.
+                // The replicas on that host may have been lost, or can be resynced.
                 Key::Session(_) => self.dirty.extend(self.deps.keepers.vms()),
                 // The records of other hosts matter too: whether VMs are leased depends on which hosts could run them.
                 Key::HostRecord(_) => self.mark_all_dirty(),

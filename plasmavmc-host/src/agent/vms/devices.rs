@@ -76,7 +76,7 @@ impl VmManager {
     }
 }
 
-/// For people: `adding disk data`.
+/// A description for users: `adding disk data`.
 fn describe_change(change: &DeviceChange) -> String {
     match change {
         DeviceChange::AddDisk(name) => format!("adding disk {name}"),
@@ -103,7 +103,7 @@ fn failed_change(change: DeviceChange, is_retried: bool, why: &str) -> FailedDev
     }
 }
 
-/// The changes that need the volumes of a start, which could not be created.
+/// The disk additions that fail because their volumes could not be created.
 pub(super) fn failed_disk_additions(start: &StartAttempt, failed: &FailedStart) -> Vec<FailedDeviceChange> {
     let disks = start.spec.disks.iter();
     let is_retried = failed.failure.kind == LaunchFailureKind::ResourceBusy;

@@ -54,7 +54,7 @@ impl Drop for TrackedMachine {
     }
 }
 
-/// Work in progress. Its number distinguishes it from earlier work.
+/// An action in progress. Its ID distinguishes it from earlier actions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunningAction {
     pub activity: MachineActivity,
@@ -68,7 +68,7 @@ pub struct VmEntry {
     pub in_progress: Option<RunningAction>,
     /// A freeze, a thaw or a change of the lease that is in progress, beside other work.
     pub lease_action: Option<(Lease, u64)>,
-    /// The number of the pending transaction.
+    /// The action ID of the pending transaction.
     pub pending_write: Option<u64>,
     /// The revision of the status that this transaction expects.
     pub expected_status_revision: u64,
@@ -194,7 +194,7 @@ impl VmEntry {
         (machine.key().attempt == attempt).then_some(machine)
     }
 
-    /// Marks the work with this number as ended. Returns false if newer work has replaced it.
+    /// Marks this action as finished. Returns false if a newer action has replaced it.
     pub fn finish_action(&mut self, action_id: u64) -> bool {
         let is_current = self.in_progress.is_some_and(|action| action.action_id == action_id);
         if is_current {

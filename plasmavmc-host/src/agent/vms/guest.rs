@@ -1,6 +1,6 @@
-//! What the agent of a guest says about it: its addresses, and how cloud-init ended.
+//! What the guest agent reports: the guest's addresses, and the result of cloud-init.
 //!
-//! Must never: take more from a guest than a status holds.
+//! Must never: accept more data from a guest than fits in a status.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -47,7 +47,7 @@ struct CloudInitStages {
     errors: Vec<String>,
 }
 
-/// Asks an agent that has just answered. What it does not say now stays as it was known.
+/// Queries an agent that has just responded. Values that it does not report stay unchanged.
 pub async fn query(
     agent: &QgaClient,
     spec: &VmSpec,
@@ -70,7 +70,7 @@ pub async fn query(
     facts
 }
 
-/// Whether everything is known that a guest says once it has booted.
+/// Whether the guest has reported everything that is expected after boot.
 pub fn is_complete(facts: &ReportedGuestInfo, spec: &VmSpec) -> bool {
     let has_address = !facts.addresses.is_empty() || reachable_macs(spec).next().is_none();
     has_address && (facts.cloud_init_errors.is_some() || spec.cloud_init.is_none())

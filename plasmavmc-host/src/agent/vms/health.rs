@@ -1,4 +1,4 @@
-//! Checks whether the guest agent answers, and what it says: often after a start, seldom once everything is known.
+//! Probes and queries the guest agent: frequently after a start, rarely once it has reported everything.
 //!
 //! A guest that never had an agent is asked less and less often, so that the checks do not keep the processors of a
 //! host with hundreds of VMs busy.
@@ -54,7 +54,7 @@ fn next_health(current: AgentHealth, answered: bool, since_boot: Duration) -> Ag
     }
 }
 
-/// What is still known after the guest was reset. It says everything anew in its next boot.
+/// The state after a guest reset. The guest reports everything again during its next boot.
 fn after_reset(current: &ObservedGuest) -> ObservedGuest {
     ObservedGuest {
         agent: match current.agent {
@@ -65,7 +65,7 @@ fn after_reset(current: &ObservedGuest) -> ObservedGuest {
     }
 }
 
-/// Checks the agent until the machine is gone. Calls `on_change` when something changes.
+/// Probes the agent until the machine exits, and reports each change to the callback.
 pub async fn probe_loop<F: Future<Output = ()>>(
     machine: Machine,
     mut current: ObservedGuest,

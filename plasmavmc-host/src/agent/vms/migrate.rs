@@ -127,7 +127,7 @@ pub(super) async fn resume_on_source(machine: Machine) -> Result<(), String> {
     machine.resume_source().await.map_err(|error| error_chain(&error))
 }
 
-/// Starts a QEMU like that of the source, and checks that the guest can go on in it.
+/// Starts a QEMU that matches the source's, and checks that the guest can resume in it.
 async fn launch_receiver(
     provisioner: &Provisioner,
     keepers: &Keepers,
@@ -155,7 +155,7 @@ async fn launch_receiver(
     Ok(machine)
 }
 
-/// Tells the loop how far the memory is.
+/// Reports the progress of the memory transfer to the loop.
 async fn report_progress(
     vm: VmId,
     operation: OperationId,
@@ -173,7 +173,7 @@ async fn report_progress(
             text = format!("{text}; expected downtime {} ms", now.expected_pause_ms);
         }
         let sending = (operation, TransferState::InProgress(text));
-        // The next report replaces one for which the loop has no time.
+        // If the queue is full, the next report replaces this one.
         let _ = events.try_send(HostEvent::MigrationProgress {
             vm,
             finished_action: None,

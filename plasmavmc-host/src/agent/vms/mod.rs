@@ -108,7 +108,7 @@ pub struct VmManager {
     unknown_entry_warnings: Vec<String>,
     rights: HostRights,
     pool_space: watch::Receiver<PoolSpaceMap>,
-    /// A departure that could not be stored.
+    /// A host shutdown that could not be recorded in the store.
     departure: Option<UnstoredDeparture>,
 }
 
@@ -118,7 +118,7 @@ enum WakeReason {
     Changes(Result<Arc<Vec<plasmavmc_store::CacheChange>>, ChangeStreamError>),
     Event(HostEvent),
     Rights,
-    /// A pool is nearly full, or has room again.
+    /// A pool is nearly full, or has free space again.
     PoolSpace,
     /// The lease ends soon, so leased guests have to be frozen.
     LeaseExpiring,
@@ -162,7 +162,7 @@ impl VmManager {
         self.events.clone()
     }
 
-    /// Takes over running VMs, and then keeps this host in its wanted state until it is stopped. QEMUs keep running.
+    /// Adopts running VMs, then keeps this host in its desired state until stopped. QEMUs keep running.
     pub async fn run(mut self, mut receiver: mpsc::Receiver<HostEvent>) {
         let stop = self.deps.stop.clone();
         let is_ready = tokio::select! {
@@ -224,8 +224,8 @@ impl VmManager {
         }
     }
 
-    /// Decides about all VMs that have changed. One round is enough: its actions lead to news, and so to the next
-    /// round.
+    /// Reconciles all VMs that have changed. One pass is enough: its actions produce events, which trigger the next
+    /// pass.
     fn reconcile_dirty(&mut self) {
         if self.dirty.is_empty() {
             return;
@@ -301,7 +301,8 @@ impl VmManager {
         }
     }
 
-    /// Begins a departure that only this host knows of, unless one is under way. Returns how many guests execute.
+    /// Begins a host shutdown that is not recorded in the store, unless one is in progress. Returns the number of
+    /// running guests.
     fn begin_host_shutdown(&mut self, until_ms: u64) -> usize {
         if self.departure.is_none_or(|departure| departure.is_expired(wall_ms())) {
             tracing::warn!("this host is shutting down without quorum; shutting down its guests");
@@ -377,8 +378,7 @@ impl VmManager {
                 warnings.push(format!("VM {vm} has an unmanaged process on this host: {why}"));
             } else if entry.is_orphan && entry.tracked.is_some() {
                 warnings.push(format!(
-                    "VM {vm} is running on this host but is unknown to the cluster: it is left \
-                     unmanaged"
+                    "VM {vm} is running on this host but is unknown to the cluster: it is left unmanaged"
                 ));
             }
         }
@@ -393,7 +393,7 @@ impl VmManager {
     /// Releases all machines. QEMUs keep running.
     async fn close(mut self, receiver: mpsc::Receiver<HostEvent>) {
         self.cancel.cancel();
-        // The loop no longer receives news: closing the channel keeps work that ends now from waiting for it.
+        // The loop no longer receives events: closing the channel keeps finishing tasks from blocking on it.
         drop(receiver);
         self.deps.consoles.clear();
         self.tasks.close();

@@ -1,5 +1,5 @@
-//! Carries out orders to running machines: stop, reboot, reset, pause, resume. Also powers guests off when their host
-//! shuts down.
+//! Executes power actions on running machines: stop, reboot, reset, pause, resume. Also powers guests off when their
+//! host shuts down.
 //!
 //! ```text
 //!   stop:  gate (the guest agent answers now) --> power off is written --> the guest is asked --> gone
@@ -29,7 +29,7 @@ use super::work::HostEvent;
 
 /// Timeout for a healthy guest agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum time for an order, because its deadline may have been set by another host's clock.
+/// Minimum timeout of an action, because its deadline may have been set by another host's clock.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two requests to a guest that may be shutting down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,23 +76,23 @@ impl VmManager {
     }
 }
 
-/// The policy that is wanted now, which may differ from the one at the VM's start.
+/// The currently configured policy, which may differ from the one at the VM's start.
 fn agent_policy(vm: VmId, snapshot: &HostSnapshot) -> AgentPolicy {
     let record = snapshot.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
     record.map_or(AgentPolicy::Required, |record| record.value.spec().agent)
 }
 
-/// What is needed to carry out an order.
+/// What a power action needs.
 pub struct ActionContext {
     pub kv: Arc<dyn Kv>,
     pub machine: Machine,
-    /// The policy that is wanted now, which may differ from the one at the VM's start.
+    /// The currently configured policy, which may differ from the one at the VM's start.
     pub policy: AgentPolicy,
     /// What the last check of the guest has found.
     pub last_health: Option<GuestHealthReport>,
 }
 
-/// Carries out an order. `None` if the stored and the local state show the result.
+/// Executes a power action. `None` if the stored and the local state show the result.
 pub async fn execute(context: ActionContext, request: CommandRequest) -> Option<CommandOutcome> {
     let left = Duration::from_millis(request.deadline_ms.saturating_sub(wall_ms())).max(MIN_TIMEOUT);
     let until = Instant::now() + left;
@@ -203,8 +203,8 @@ async fn commit_stop(context: &ActionContext, change: &Transaction) -> bool {
     }
 }
 
-/// Once the gate was passed under an earlier server process, the guest may be shutting down, and then any answer is
-/// possible. So this asks again until the guest is gone or the time is over.
+/// If an earlier server process already passed the agent check, the guest may be shutting down, and any response is
+/// possible. So this retries until the guest exits or the deadline passes.
 async fn stop(machine: &Machine, gate: AgentCheck, until: Instant) -> Result<(), MachineError> {
     let left = || until.saturating_duration_since(Instant::now());
     let timeout = left();
@@ -235,9 +235,8 @@ fn unresponsive_agent_message(action: MachineAction, context: &ActionContext) ->
         format!(" (last known problem: {})", trouble.problem)
     });
     format!(
-        "{action} requires the guest agent, which is not responding{before}: {}. Repair the \
-         guest, reset VM {vm} if it hangs, or use force. For a guest without an agent, set the \
-         agent policy to none",
+        "{action} requires the guest agent, which is not responding{before}: {}. Repair the guest, reset VM {vm} if it \
+         hangs, or use force. For a guest without an agent, set the agent policy to none",
         diagnose_unresponsive(&context.machine).problem
     )
 }

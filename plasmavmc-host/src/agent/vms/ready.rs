@@ -1,5 +1,5 @@
-//! Finds out when a guest is ready for the VMs that depend on it, as its `ready_when` says: by its port or its script,
-//! every second until it is so, once in each boot.
+//! Probes whether a guest is ready for the VMs that depend on it: checks the port or script of its `ready_when` every
+//! second until it succeeds, once per boot.
 //!
 //! Must never: write to the store for each try; start a script again while it still runs; connect to another machine
 //! because the guest says that it has that address.
@@ -25,15 +25,15 @@ use super::work::HostEvent;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Nobody can end a script in a guest. So one that hangs is started again only after this time.
+/// A script in a guest cannot be killed, so one that hangs is started again only after this time.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What is known about a machine. Dropping it ends the task that asks.
+/// The readiness of a machine. Dropping it aborts the probe.
 #[derive(Debug, Default)]
 pub struct ReadinessState {
-    /// What it was asked for, and since when that has been so.
+    /// The condition that is met, and since when.
     pub passed: Option<(ReadyCondition, u64)>,
-    /// What it is asked for, and the task that does it.
+    /// The condition being probed, and the task that probes it.
     probe: Option<(ReadyCondition, AbortHandle)>,
 }
 
@@ -61,7 +61,7 @@ impl VmManager {
         }
     }
 
-    /// Asks for what the specification says now. If that has changed, an earlier answer no longer counts.
+    /// Probes the condition in the current specification. If it has changed, the earlier result is discarded.
     pub(super) fn update_readiness_probe(&mut self, vm: VmId, desired: Option<&ReadyCondition>) {
         let Some(tracked) = self.entries.get_mut(&vm).and_then(|entry| entry.tracked.as_mut()) else {
             return;
@@ -83,7 +83,7 @@ impl VmManager {
                 when: when.clone(),
             };
             let probed = when.clone();
-            // What was recalled may be about an earlier specification.
+            // The restored result may be for an earlier specification.
             let known = tracked.ready.passed.as_ref().filter(|(probed, _)| probed == when);
             let since_ms = known.map(|(_, since_ms)| *since_ms);
             let following = probe_loop(guest, since_ms, move |since_ms| {
@@ -101,7 +101,7 @@ impl VmManager {
         }
     }
 
-    /// Notes an answer, unless it is about an earlier specification.
+    /// Records a probe result, unless it is for an earlier specification.
     pub(super) fn on_readiness(
         &mut self,
         vm: VmId,
@@ -126,8 +126,8 @@ struct ReadinessProbe {
     when: ReadyCondition,
 }
 
-/// Asks until the guest is ready, and again after each reset, until the machine is gone. Calls `told` when the answer
-/// changes.
+/// Probes until the guest is ready, and again after each reset, until the machine exits. Reports each change to the
+/// callback.
 async fn probe_loop<F: Future<Output = ()>>(
     guest: ReadinessProbe,
     mut since_ms: Option<u64>,
@@ -188,7 +188,7 @@ impl ReadinessProbe {
                 false
             }
             ReadyCondition::Script(script) => {
-                // An agent does one thing at a time, and one that is absent keeps the check of its health waiting.
+                // Agent commands run one at a time, so a command to an absent agent would block the health check.
                 if !self.has_agent() {
                     return false;
                 }

@@ -49,8 +49,7 @@ impl VmManager {
         let short = pools.iter().filter_map(|(pool, room)| match room {
             PoolSpaceStatus::Enough => None,
             PoolSpaceStatus::Low { space, .. } => Some(format!(
-                "pool {pool} {space}: VMs with growing disks in this pool are paused until space \
-                 is freed"
+                "pool {pool} {space}: VMs with growing disks in this pool are paused until space is freed"
             )),
         });
         short.collect()

@@ -77,13 +77,13 @@ pub enum HostEvent {
         action_id: u64,
         result: Result<(), String>,
     },
-    /// An order has ended. Without an outcome, the view shows the result.
+    /// A power action has finished. Without an outcome, the view shows the result.
     PowerActionFinished {
         vm: VmId,
         action_id: u64,
         outcome: Option<CommandOutcome>,
     },
-    /// How far the memory of a VM is sent. `ends`: the number of that work, if it has ended.
+    /// Progress of an outgoing migration, with the ID of its action if that has finished.
     MigrationProgress {
         vm: VmId,
         finished_action: Option<u64>,
@@ -110,7 +110,7 @@ pub enum HostEvent {
         attempt: AttemptId,
         guest: ObservedGuest,
     },
-    /// Since when the guest has been ready, and what it was asked for.
+    /// The probed condition, and since when the guest has met it.
     Readiness {
         vm: VmId,
         attempt: AttemptId,
@@ -235,7 +235,7 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
         ),
         StartError::Uplink { source, .. } => matches!(source, NetError::AddressInUse { .. }),
         StartError::StorageUnresponsive(_) | StartError::ImageCopy(_) => true,
-        // Another host may have what this one cannot have.
+        // Another host may be able to provide a network that this one cannot.
         StartError::Networks(error) => !matches!(error, NetworkError::Refused { .. }),
         // This host has not received the new placement yet.
         StartError::Claim(error) => matches!(error, ClaimError::Superseded { .. }),

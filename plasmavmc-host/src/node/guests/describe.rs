@@ -1,4 +1,4 @@
-//! What a guest says about itself. What it does not say stays empty: agents differ in what they know.
+//! Information that a guest reports about itself. Unreported fields stay empty: agents differ in what they support.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::{find_machine, ping_agent};
 use crate::node::LocalNode;
 
-/// For all questions together.
+/// For all queries together.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A guest must not make an answer as long as it likes.
+/// Bounds the response, which the guest controls.
 const MAX_ITEMS: usize = 100;
 const MAX_TEXT_CHARS: usize = 256;
 const MAX_FILE_BYTES: usize = 256;

@@ -1,4 +1,4 @@
-//! Programs in guests. The agent keeps their output until they end, and cannot end them.
+//! Runs programs in guests. The agent buffers their output until they exit, and cannot kill them.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub async fn exec(
     let (sender, output) = mpsc::channel(QUEUE_DEPTH);
     task::spawn(async move {
         let name = machine.state().borrow().spec.name.to_string();
-        // Also for a client that has gone: the agent keeps the output until somebody takes it.
+        // Continues if the client disconnects: the agent buffers the output until it is fetched.
         let outcome = tokio::select! {
             outcome = machine.agent().exec(&program, time_limit) => outcome.map_err(|error| agent_error(&machine, &error)),
             () = stop.cancelled() => Err(ApiError::Stopping),
@@ -70,7 +70,7 @@ pub async fn exec(
                 }
             }
         };
-        // A client that takes nothing must not keep many megabytes here.
+        // A client that does not read must not tie up megabytes of memory.
         let _ = timeout(WRITE_TIMEOUT, sent).await;
     });
     Ok(ReceiverStream::new(output).boxed())

@@ -1,4 +1,4 @@
-//! Files of guests, both ways. A file appears in the guest when it is complete.
+//! Copies files to and from guests. A file appears in the guest only when it is complete.
 
 use std::time::Duration;
 
@@ -45,8 +45,7 @@ fn check_size(path: &str, bytes: u64) -> Result<(), ApiError> {
     match bytes <= MAX_FILE_BYTES {
         true => Ok(()),
         false => Err(guest_file_error(format!(
-            "{path} exceeds the guest agent limit of {} GiB: copy it over the network, for \
-             example with SSH",
+            "{path} exceeds the guest agent limit of {} GiB: copy it over the network, for example with SSH",
             MAX_FILE_BYTES >> 30
         ))),
     }

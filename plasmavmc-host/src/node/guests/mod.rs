@@ -48,7 +48,7 @@ async fn ping_agent(machine: &Machine) -> Result<(), ApiError> {
     health.map(drop).map_err(|error| agent_error(machine, &error))
 }
 
-/// An error of the agent, as an answer to a call.
+/// Converts an agent error into an API error.
 fn agent_error(machine: &Machine, error: &QgaError) -> ApiError {
     let (code, reason, message) = match error {
         QgaError::Busy { .. } if !machine.agent().activity().command.is_empty() => {
@@ -92,7 +92,7 @@ pub async fn repair(local: &LocalNode, request: RepairGuestRequest) -> Result<Re
     let (mut repaired, health) = guests::repair(&machine).await;
     let mut not_installed = String::new();
     if health.agent_responded() {
-        // It goes on if the client leaves, so that a program that does not report is taken back.
+        // Continues if the client disconnects, so that an installed agent that does not report is rolled back.
         let (installer, machine) = (local.installer.clone(), machine.clone());
         match task::spawn(async move { installer.ensure(vm, &machine).await }).await {
             Ok(Ok(InstallOutcome::Skipped(why))) => why.clone_into(&mut not_installed),

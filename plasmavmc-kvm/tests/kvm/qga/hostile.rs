@@ -83,8 +83,7 @@ async fn an_open_port_without_an_agent_is_not_taken_for_one_and_gets_no_command(
         .unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the guest agent of web-1 did not respond within 0.15 s; check that qemu-guest-agent is \
-         running in the guest"
+        "the guest agent of web-1 did not respond within 0.15 s; check that qemu-guest-agent is running in the guest"
     );
     assert!(!error.may_have_executed());
     let good = async {

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::USER_LOOKUP_TIMEOUT;
 
 pub const SCHEME: &str = "Browser ";
-/// A login also ends by time alone, when nothing is written.
+/// A login can expire without any write to the store.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The `authorization` of a request. That of a browser is completed with its cookie.

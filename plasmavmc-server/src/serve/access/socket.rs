@@ -1,10 +1,10 @@
-//! Whose program is at the other end of a connection from this machine.
+//! Identifies the local process at the other end of a connection.
 //!
 //! These need no login: the members of a group, the user that this server runs as, and root with at least the server's
 //! capabilities. So root in a container that shares the host's network does need one.
 //!
-//! The kernel names the peer of the Unix socket. For TCP, it has to be found in /proc, and may only pass on the bytes of
-//! somebody else: a QEMU with a network card of the kind `user`, the same for containers, or a port forwarder.
+//! The kernel reports the peer of a Unix socket. A TCP peer has to be found in /proc, and may be only a relay: a QEMU
+//! with `user` networking, its equivalent for containers, or a port forwarder.
 //!
 //! Must never: trust a socket that no program has open any more. The kernel shows those as if they were root's, and a
 //! guest could send a call and hang up.
@@ -34,7 +34,7 @@ struct ProcSocket {
     inode: u64,
 }
 
-/// Looks once for each connection.
+/// Checked once per connection, then cached.
 pub async fn is_trusted(remote: &PeerInfo) -> bool {
     let (client, server) = (remote.address, remote.local);
     let first = || async move {
@@ -149,8 +149,7 @@ fn find_in_table(table: &str, local: &str, remote: &str) -> Option<ProcSocket> {
     })
 }
 
-/// An address as the kernel's tables have it: words of 32 bits in the order of this machine. `None`: that table cannot
-/// contain it.
+/// Formats an address as in /proc/net/tcp: 32-bit words in native byte order. `None` if that table cannot contain it.
 fn proc_net_address(address: SocketAddr, is_ipv6: bool) -> Option<String> {
     let octets = match (address.ip().to_canonical(), is_ipv6) {
         (IpAddr::V4(ip), false) => ip.octets().to_vec(),
@@ -185,7 +184,7 @@ fn is_in_group(user: u32, users: &str, groups: &str) -> bool {
 }
 
 fn is_guest_proxy(process: &Path) -> bool {
-    // Everybody may read the first one, which another program can change; the second one is the program's file.
+    // `comm` is world-readable but can be changed; `exe` is the actual executable.
     let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
     let program = fs::read_link(process.join("exe")).unwrap_or_default();
     let program = program.file_name().unwrap_or_default().to_string_lossy();

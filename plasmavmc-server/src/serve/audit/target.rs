@@ -136,7 +136,7 @@ impl AuditTarget {
     }
 }
 
-/// Lets a request pass, and reads from its first message what it is about.
+/// Wraps a request body to extract the audit target from its first message.
 pub fn capture_target(request: http::Request<Body>) -> http::Request<Body> {
     match request.extensions().get::<AuditTarget>().cloned() {
         Some(target) if target.field != TargetField::Absent => request.map(|body| {

@@ -20,14 +20,14 @@ use super::{ImportError, SourceFormat};
 /// The same limit as for the disks of VMs.
 const MAX_DISK_BYTES: u64 = 256 << 40;
 const SECTOR_BYTES: u64 = 512;
-/// Where the file system of a disc says what it is.
+/// The offset of the identifier in a disc's volume descriptor.
 const ISO_MAGIC_OFFSET: u64 = 16 * 2048 + 1;
 /// ISO 9660, and UDF alone.
 const ISO_MAGICS: [&[u8]; 2] = [b"CD001", b"BEA01"];
 const SELF_CONTAINED_HINT: &str = "An image must be self-contained: run `qemu-img convert -O qcow2 OLD NEW` where the other \
      files are available";
 
-/// What files begin with: the place of a word, the word, and what such a file is.
+/// File signatures: offset, magic bytes, and description.
 const FILE_SIGNATURES: [(usize, &[u8], &str); 17] = [
     (0, b"QFI\xfb", "qcow2"),
     (0, b"KDMV", "vmdk"),
@@ -101,7 +101,7 @@ impl UntrustedFile {
         })
     }
 
-    /// The bytes at this place, fewer if the file ends there.
+    /// The bytes at this offset, fewer at the end of the file.
     fn read(&self, offset: u64, length: usize) -> Result<HeaderBytes, ImportError> {
         let left = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; length.min(left)];

@@ -46,7 +46,7 @@ pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
     check_size(item(DISK_SIZE)?.le64(0)?)
 }
 
-/// The place of an entry. Both tables have entries of 32 bytes that begin with an id.
+/// The offset of an entry. Both tables have 32-byte entries that begin with an ID.
 fn entry_offset(table: &HeaderBytes, first: usize, id: [u8; 16]) -> Result<usize, ImportError> {
     let entries = table.0.get(first..).unwrap_or_default().chunks_exact(32);
     let found = entries.enumerate().find(|(_, entry)| entry.starts_with(&id));

@@ -18,7 +18,7 @@ pub const MAX_SPEC_BYTES: usize = 64 * 1024;
 /// More disks, drives and cards than any VM may have. An empty one takes two bytes, so the size does not limit them.
 const MAX_DEVICES: usize = 64;
 
-/// Refuses a specification that is too large to look at. Call it before any work that grows with a request.
+/// Rejects an oversized specification. Call it before any work that grows with the request.
 pub fn check_size(spec: &api::VmSpec) -> Result<(), ValidationError> {
     let (bytes, devices) = (
         spec.encoded_len(),
@@ -27,10 +27,7 @@ pub fn check_size(spec: &api::VmSpec) -> Result<(), ValidationError> {
     let problem = if bytes > MAX_SPEC_BYTES {
         format!("has {bytes} bytes, at most {MAX_SPEC_BYTES} are allowed")
     } else if devices > MAX_DEVICES {
-        format!(
-            "has {devices} disks, CD-ROM drives and network cards, which exceeds the limit for a \
-             VM"
-        )
+        format!("has {devices} disks, CD-ROM drives and network cards, which exceeds the limit for a VM")
     } else {
         return Ok(());
     };

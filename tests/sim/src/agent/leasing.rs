@@ -1,5 +1,5 @@
-//! Turns the lease of a running VM on and off. The order to the guard may be late, like every message: then the server
-//! stops waiting, but the guard still executes the order, unless it has executed a later one.
+//! Turns the lease of a running VM on and off. The request to the guard may be late, like every message: then the
+//! server stops waiting, but the guard still executes it, unless it has executed a later one.
 
 use plasmavmc_core::reconcile::LeaseActivity;
 use plasmavmc_types::{AttemptId, VmId};
@@ -36,7 +36,7 @@ impl World {
         );
     }
 
-    /// The order arrives at the guard, even if the server that sent it is gone.
+    /// The request arrives at the guard, even if the server that sent it is gone.
     pub fn on_lease_request(&mut self, site: usize, request: LeaseRequest) {
         let local = self.local_ms(site);
         let here = &mut self.sites[site];
@@ -67,7 +67,7 @@ impl World {
         self.schedule_guard_tick(site);
     }
 
-    /// The server learns that the order was executed, or stops waiting.
+    /// The server learns that the request was executed, or times out.
     pub fn on_lease_result(&mut self, site: usize, request: LeaseRequest, done: bool) {
         if self.sites[site].server_for_run(request.run_id).is_none() {
             return;

@@ -1,5 +1,5 @@
 //! The two QEMUs of a live migration, as they were measured: the source may finish although its server reports a
-//! failure, and the destination may have all memory although the source goes on.
+//! failure, and the destination may have all memory although the source resumes.
 
 use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, TransferState};
 use plasmavmc_types::{AttemptId, Incarnation, Migration, QemuExit, VmId};
@@ -69,7 +69,7 @@ impl World {
         );
     }
 
-    /// Ends the sending, and tells the server of the source, if it still runs.
+    /// Finishes the transfer, and notifies the source's server if it still runs.
     pub(super) fn finish_send(&mut self, site: usize, vm: VmId, migration: &Migration) {
         let is_sent = self.transfer_memory(site, vm, migration) || self.has_break(Break::MoveEmpty);
         let sending = match is_sent && !self.should_fail() {

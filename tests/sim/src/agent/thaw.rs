@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// The first proof is there; the guard checks the second. The order may be late, like every message.
+    /// The first proof holds; the guard checks the second. The request may be late, like every message.
     pub fn send_thaw_request(&mut self, site: usize, run_id: u64, vm: VmId, number: u64) {
         let Some(entry) = self.entry(site, vm) else { return };
         let is_it = entry.lease_action.is_some_and(|(_, it)| it == number);
@@ -94,7 +94,7 @@ impl World {
         self.schedule_in(duration_ms, SimEvent::ThawRequest { site, request });
     }
 
-    /// The order arrives at the guard, even if the server that sent it is gone.
+    /// The request arrives at the guard, even if the server that sent it is gone.
     pub fn on_thaw_request(&mut self, site: usize, request: ThawRequest) {
         let there = self.sites[site].live_qemu(request.vm);
         let is_same = there.is_some_and(|qemu| qemu.attempt == request.attempt);

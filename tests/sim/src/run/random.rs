@@ -130,7 +130,7 @@ fn add_faults(faults: &mut FaultGenerator<'_>) {
         faults.rng.in_range((2, 9))
     };
     for number in 0..count {
-        // With gaps between them: two outages in direct succession look like one in which some host was heard.
+        // Spaced apart: two outages in direct succession look like one during which some host sent a heartbeat.
         let at_ms = match profile {
             FaultProfile::SwitchOutages => FAULTS_FROM_MS + number * 20_000 + faults.rng.in_range((0, 5000)),
             _ => faults.rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS - 6000)),
@@ -182,7 +182,7 @@ fn add_independent(
     }
 }
 
-/// Whether a disk is set back in this simulation. This does not change any other random choice.
+/// Whether a disk is rolled back in this simulation. This does not change any other random choice.
 fn has_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool {
     let may_fail = !matches!(
         profile,
@@ -194,7 +194,7 @@ fn has_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool
     }
 }
 
-/// Copies the disk of one member, and turns another off for a while. When that one returns, the first is set back to
+/// Copies the disk of one member, and turns another off for a while. When that one returns, the first is rolled back to
 /// its copy, and the third is turned off.
 fn add_rollback(rng: &mut Rng, setup: &SimSetup, events: &mut Vec<(u64, ExternalEvent)>) {
     let voters = setup.hosts.iter().filter(|host| host.voter).count();

@@ -52,7 +52,7 @@ pub fn run(scenario: &Scenario) -> ScenarioResult {
     ScenarioResult { log, problem }
 }
 
-/// The place of each VM at the end.
+/// Where each VM runs at the end.
 fn final_states(world: &World) -> Vec<String> {
     let count = world.setup.vms.len() as u64;
     let ids = (1..=count).map(crate::ids::vm);

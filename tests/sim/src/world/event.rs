@@ -6,7 +6,7 @@ use super::uptimes::UptimeQuery;
 use crate::store::TxnOutcome;
 use crate::world::external::ExternalEvent;
 
-/// An order from a server to its guard: let a guest continue, within the lease of that epoch.
+/// A request from a server to its guard: let a guest continue, within the lease of that epoch.
 #[derive(Debug, Clone, Copy)]
 pub struct ThawRequest {
     pub vm: VmId,
@@ -16,7 +16,7 @@ pub struct ThawRequest {
     pub attempt: AttemptId,
 }
 
-/// An order from a server to its guard: control a guest by the lease, or stop doing so.
+/// A request from a server to its guard: start or stop enforcing the lease for a guest.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseRequest {
     pub vm: VmId,

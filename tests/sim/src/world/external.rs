@@ -57,7 +57,7 @@ pub enum ExternalEvent {
     ForceLeader(usize),
     /// The server dies, and returns with an empty store.
     Reseed(usize),
-    /// Copies the disk of the store; a later event sets it back to that copy while the server is briefly down.
+    /// Copies the disk of the store; a later event rolls it back to that copy while the server is briefly down.
     CopyDisk(usize),
     RollBackDisk(usize),
     Create(u64),

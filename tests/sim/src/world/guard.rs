@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// Handles the server's order to thaw. Returns whether the guard did it.
+    /// Handles the server's request to thaw. Returns whether the guard did it.
     pub fn try_guard_thaw(&mut self, site: usize, vm: VmId, epoch: Epoch) -> bool {
         let local = self.local_ms(site);
         let checks_epoch =

@@ -61,7 +61,7 @@ pub struct SimQemu {
     pub attempt: AttemptId,
     pub incarnation: Incarnation,
     pub leased: bool,
-    /// The number of the guard's last order about the lease.
+    /// The number of the last lease request that the guard executed.
     pub last_lease_request: u64,
     pub run: SimRunState,
     /// Process state T: only SIGCONT from a guard ends it.
@@ -71,7 +71,7 @@ pub struct SimQemu {
     /// It has a disk in the shared pool, and holds its lock.
     pub shared: bool,
     pub pid: u32,
-    /// Which state of the guest it has. A guest that boots, or goes on after its memory was sent, gets a higher one.
+    /// The version of the guest's state. It increases when the guest boots, or resumes after its memory was sent.
     pub memory_version: u64,
     /// The time of the guest's last boot, in real time, and whether its agent is silent.
     pub booted_ms: u64,
@@ -129,7 +129,7 @@ pub struct SimGuard {
     pub ticking: bool,
 }
 
-/// A server's contact with the cluster.
+/// Drives a server's session and heartbeats.
 #[derive(Debug, Clone)]
 pub struct SessionDriver {
     /// The real code.
@@ -156,7 +156,7 @@ pub enum VmWork {
         receives: bool,
     },
     Send(plasmavmc_types::Migration),
-    /// Lets a guest go on after a migration, at its destination or at its source.
+    /// Resumes a guest after a migration, at its destination or at its source.
     ResumeAfterMigration {
         attempt: AttemptId,
     },
@@ -323,7 +323,7 @@ pub struct Site {
     /// The last index of the log on its disk, and the one at the time when the disk was copied.
     pub synced: usize,
     pub backup_index: Option<usize>,
-    /// Its disk was set back to an old copy: it does nothing until it gets the data from the others.
+    /// Its disk was rolled back to an old copy: it does nothing until it gets the data from the others.
     pub awaits_seed: bool,
     /// When it last heard from a leader, in real time.
     pub leader_contact_ms: u64,

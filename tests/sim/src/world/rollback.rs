@@ -1,4 +1,4 @@
-//! A member whose disk is set back to an older copy, as by restoring a backup of its host.
+//! A member whose disk is rolled back to an older copy, as by restoring a backup of its host.
 //!
 //! The other members know how far its log went (`chainfire::raft::setback`), so it does nothing until it gets the data
 //! from them. The simulation sets it back only if every other voter has heard of a later index than that of the copy.
@@ -27,7 +27,7 @@ impl World {
         (here.applied, here.awaits_seed) = (0, true);
     }
 
-    /// Members that were set back rejoin with another id as soon as a majority of the others accepts them.
+    /// Members that were rolled back rejoin with another id as soon as a majority of the others accepts them.
     pub(super) fn reseed_waiting_members(&mut self) {
         let Some(leader) = self.store.leader.filter(|leader| self.has_quorum(*leader)) else {
             return;
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// If members that were set back may vote, a majority can lack commits that an earlier one acknowledged.
+    /// If members that were rolled back may vote, a majority can lack commits that an earlier one acknowledged.
     pub(super) fn truncate_lost_commits(&mut self, leader: usize) {
         if !self.has_break(Break::SetBackVotes) {
             return;

@@ -20,7 +20,7 @@ use tonic::{Request, Status};
 
 use super::Client;
 
-/// Connects when it is needed. Without `tls`, the connection is not encrypted.
+/// Connects lazily. Without `tls`, the connection is not encrypted.
 pub fn channel(address: &str, tls: Option<Arc<ClientConfig>>) -> Result<Channel> {
     let options = ConnectOptions {
         tls,
@@ -29,7 +29,7 @@ pub fn channel(address: &str, tls: Option<Arc<ClientConfig>>) -> Result<Channel>
     Ok(connect(address, &options)?)
 }
 
-/// Trusts servers of the cluster with this fingerprint, and shows them a certificate of any authority.
+/// Trusts servers of the cluster with this fingerprint, and presents a client certificate from the given CA.
 pub fn tls_with_client_cert(server: Fingerprint, own: &Authority, host: HostId) -> Result<Arc<ClientConfig>> {
     let own = own.host_tls(host, &[])?.client_config;
     let nobody = pinned_client_config(server)?;
@@ -38,13 +38,13 @@ pub fn tls_with_client_cert(server: Fingerprint, own: &Authority, host: HostId) 
     Ok(Arc::new(tls))
 }
 
-/// What the cluster itself uses.
+/// The provider that the cluster itself uses.
 pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
     let any = pinned_client_config(Authority::generate()?.fingerprint())?;
     Ok(Arc::clone(any.crypto_provider()))
 }
 
-/// Whether a server accepts TLS 1.2. An error means that it did not say so.
+/// Whether a server accepts TLS 1.2. An error means that the check was inconclusive.
 pub async fn accepts_tls12(address: &str) -> Result<bool> {
     let config = ClientConfig::builder_with_provider(crypto_provider()?)
         .with_protocol_versions(&[&TLS12])?
@@ -63,10 +63,10 @@ pub async fn accepts_tls12(address: &str) -> Result<bool> {
     }
 }
 
-/// Somebody who calls from another machine.
+/// A user who calls from another machine.
 pub struct RemoteUser {
     pub channel: Channel,
-    /// `None`: the certificate of the connection says who it is.
+    /// `None`: the client certificate identifies the user.
     pub bearer: Option<MetadataValue<Ascii>>,
 }
 
@@ -94,7 +94,7 @@ impl RemoteUser {
         request
     }
 
-    /// Whom the cluster takes this person for.
+    /// The name and role that the cluster authenticates this user as.
     pub async fn who_am_i(&self) -> Result<(String, Role), Status> {
         let mut users = UserServiceClient::new(self.channel.clone());
         let seen = users.who_am_i(self.request(WhoAmIRequest {})).await?.into_inner();

@@ -43,7 +43,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// `authority`: the directory in which the host of the server keeps the authority of the cluster.
+    /// `authority`: the directory with the cluster CA on the server's host.
     pub fn new(address: &str, authority: &Path) -> Result<Self> {
         Self::with_timeout(address, authority, CALL_TIMEOUT)
     }
@@ -319,7 +319,7 @@ pub fn describe(vm: &Vm) -> String {
     )
 }
 
-/// The parts of a refusal that programs evaluate.
+/// The machine-readable parts of an error status.
 pub fn code_and_reason(status: &Status) -> (Code, String) {
     let reason = status.get_details_error_info().map(|info| info.reason);
     (status.code(), reason.unwrap_or_default())

@@ -24,12 +24,12 @@ pub struct LoopbackCluster {
 }
 
 impl LoopbackCluster {
-    /// Founds a cluster and waits until all members agree.
+    /// Initializes a cluster and waits until all members agree.
     pub async fn start(size: usize) -> Result<Self> {
         Self::start_at(Sandbox::new()?, Programs::find()?, size).await
     }
 
-    /// Plans a cluster without starting anything.
+    /// Prepares a cluster without starting anything.
     pub fn prepare_at(sandbox: Sandbox, programs: Programs, size: usize) -> Result<Self> {
         let network = free_network(size)?;
         let plan = |number| {
@@ -52,7 +52,7 @@ impl LoopbackCluster {
         Ok(cluster)
     }
 
-    /// Starts what was planned.
+    /// Starts a prepared cluster.
     pub(crate) async fn form(&self) -> Result<()> {
         formation::init(&self.nodes[0], &self.programs).await?;
         formation::join(&self.nodes, &self.programs, &[]).await
@@ -104,7 +104,7 @@ impl LoopbackCluster {
         self.nodes.iter().filter(|node| node.name != except.name).collect()
     }
 
-    /// The leader according to `client`.
+    /// The leader according to this client's node.
     pub async fn leader(&self, client: &Client) -> Result<&Node> {
         let status = client.status().await?;
         let member = status.members.iter().find(|member| member.role == "leader");
@@ -137,7 +137,7 @@ impl LoopbackCluster {
         Ok(client)
     }
 
-    /// Waits until `client` reports a state for a host.
+    /// Waits until this client's node reports a state for a host.
     pub async fn until_host_state(
         &self,
         client: &Client,

@@ -34,7 +34,7 @@ impl NamespaceCluster {
         Self::build_with(size, HostDiskKind::Directory)
     }
 
-    /// The same, with hosts that know a [`Self::boot`] as a reboot of their own.
+    /// The same, with per-host boot ids, so that [`Self::boot`] looks like a real reboot.
     pub fn build_rebootable(size: usize) -> Result<Self> {
         let cluster = Self::build(size)?;
         cluster.lab.hosts().iter().try_for_each(|host| host.assign_identity())?;
@@ -131,7 +131,7 @@ impl NamespaceCluster {
         outcome.with_context(|| self.log_tails(15))
     }
 
-    /// Founds the cluster and waits until all hosts have joined.
+    /// Initializes the cluster and waits until all hosts have joined.
     pub async fn form(&self) -> Result<()> {
         self.form_with(&[]).await
     }
@@ -142,7 +142,7 @@ impl NamespaceCluster {
         self.join_others(last).await
     }
 
-    /// Founds the cluster with only the first host.
+    /// Initializes the cluster with only the first host.
     pub async fn init(&self) -> Result<()> {
         formation::init(&self.nodes[0], &self.programs).await
     }
@@ -216,7 +216,7 @@ impl NamespaceCluster {
         self.lab[host].disk_from_outside().join(SERVER_DIR)
     }
 
-    /// Starts the server of a host. `args` contains the arguments of the first start.
+    /// Starts the server of a host with extra arguments, such as those of the first start.
     pub fn start_server(&self, host: usize, args: &[&str]) -> Result<()> {
         self.start_server_with_env(host, args, &[])
     }
@@ -243,7 +243,7 @@ impl NamespaceCluster {
         Ok((status.success(), process.log_tail(40)))
     }
 
-    /// Starts a program on a host, which finds the server there.
+    /// Starts a program on a host, configured to use that host's server.
     pub fn spawn_program(&self, host: usize, program: &Path, arguments: &[&str]) -> Result<Process> {
         let program = Program::new(program)
             .args(arguments)
@@ -270,12 +270,12 @@ impl NamespaceCluster {
         self.nodes[host].client()
     }
 
-    /// The same, with another limit for each call.
+    /// The same, with another timeout for each call.
     pub fn client_with_timeout(&self, host: usize, timeout: Duration) -> Result<Client> {
         Client::with_timeout(&self.api_address(host), &self.ca_dir(host), timeout)
     }
 
-    /// The directory in which a host keeps the authority of the cluster, as the test sees it.
+    /// A host's directory with the cluster CA, as the test sees it.
     pub fn ca_dir(&self, host: usize) -> PathBuf {
         self.lab[host].disk_from_outside().join(SERVER_DIR).join(CA_DIR)
     }

@@ -9,7 +9,7 @@ use plasmavmc_proto::api::{
 
 use crate::lab::machine::{debian_disk, guest_dir};
 
-/// The micro guest, which has a guest agent. `kernel_args` are its tasks, passed to its init on the kernel command line.
+/// The micro guest, which has a guest agent. Its init reads its tasks from the extra kernel arguments.
 pub fn micro(name: &str, kernel_args: &str) -> Result<CreateVmRequest> {
     direct_boot_request("micro", name, kernel_args)
 }
@@ -45,8 +45,8 @@ fn direct_boot_request(kind: &str, name: &str, kernel_args: &str) -> Result<Crea
     Ok(request)
 }
 
-/// A micro guest with a card in a private network, on this host. It serves the id of its boot, and runs a script beside
-/// it.
+/// A micro guest with a NIC in a private network, on this host. It serves its boot id, and runs a script in the
+/// background.
 pub fn micro_in_network(name: &str, host: String, card: (&str, &str), script: &str) -> Result<CreateVmRequest> {
     // The kernel starts this shell, which then becomes the guest's usual init. Background processes need /dev/null.
     let first = format!("mount -t devtmpfs dev /dev; ({script}) & exec /init");
@@ -60,7 +60,7 @@ pub fn micro_in_network(name: &str, host: String, card: (&str, &str), script: &s
     Ok(request)
 }
 
-/// A card in a private network. If `address` is empty, the cluster chooses one.
+/// A NIC in a private network. If `address` is empty, the cluster chooses one.
 pub fn private_nic(network: &str, address: &str) -> Nic {
     Nic {
         name: "net0".to_owned(),

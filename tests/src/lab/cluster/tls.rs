@@ -1,4 +1,4 @@
-//! Encrypted connections, as root on a host makes them: with a certificate from the authority that every host has.
+//! TLS connections as root on a host makes them: with a certificate from the cluster CA, which every host has.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint, Uri};
 use uuid::Uuid;
 
-/// Connects when it is needed. The authority is read each time, because a host has none before it is in a cluster.
+/// Connects lazily. The CA is read each time, because a host has none before it joins a cluster.
 pub fn connect(endpoint: &Endpoint, authority: &Path) -> Channel {
     let authority = authority.to_owned();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |server: Uri| open(server, authority.clone())))

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Each look asks a server, which takes processor time from the guest or the cluster that is waited for.
+/// Each poll calls a server, which takes CPU time from the guest or cluster under test.
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After minutes of waiting, a second more does not matter.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);

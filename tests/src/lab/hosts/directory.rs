@@ -105,7 +105,7 @@ impl Drop for CleanupProcess {
 #[derive(Debug)]
 pub struct OwnedDirectory {
     path: PathBuf,
-    // Dropped in this order: the will removes the directory and the lock file while the lock is still held.
+    // Dropped in this order: the cleanup process removes the directory and the lock file while the lock is still held.
     cleanup: CleanupProcess,
     _lock: File,
 }
@@ -155,7 +155,7 @@ fn create_lock(path: &Path) -> Result<Option<File>, LabError> {
     }
 }
 
-/// Removes the directories of dead owners whose last will did not run.
+/// Removes the directories of dead owners whose cleanup process did not run.
 fn sweep(base: &Path) -> Result<(), LabError> {
     for entry in std::fs::read_dir(base).map_err(LabError::file(base))?.flatten() {
         let lock_path = entry.path();
@@ -164,7 +164,7 @@ fn sweep(base: &Path) -> Result<(), LabError> {
         }
         let Ok(lock) = File::open(&lock_path) else { continue };
         if lock.try_lock().is_ok() {
-            // A last will may be removing the same directory, so missing files are no error.
+            // A cleanup process may be removing the same directory, so missing files are no error.
             let _ = std::fs::remove_dir_all(lock_path.with_extension(""));
             let _ = std::fs::remove_file(&lock_path);
         }

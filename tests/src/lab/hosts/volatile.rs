@@ -13,7 +13,7 @@ const SIZE_BYTES: u64 = 2 << 30;
 const SHUTDOWN_SCRIPT: &str =
     r#"open(my $file, "<", $ARGV[0]) or die $!; ioctl($file, 0x8004587D, my $how = pack("I", 2)) or die $!"#;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A file to hold the file system by.
+/// A file that is held open to keep the file system mounted.
 const PIN_FILE: &str = ".volatile";
 
 #[derive(Debug, Clone)]

@@ -23,7 +23,7 @@ pub fn agent_binary() -> Result<PathBuf> {
         .with_context(|| format!("no `plasmavmc-agent` beside this program: build it, or name it in {AGENT_ENV}"))
 }
 
-/// Puts a copy of the agent into a directory that is as small as the one in the package.
+/// Writes a stripped copy of the agent, as small as the packaged one, into a directory.
 pub fn stripped_agent(directory: &Path) -> Result<PathBuf> {
     let (built, stripped) = (agent_binary()?, directory.join("plasmavmc-agent"));
     let status = Command::new("strip").arg("-o").arg(&stripped).arg(built).status();

@@ -21,12 +21,12 @@ const DEBIAN_DISK_MB: u64 = 3129;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The micro guest. `kernel_args` are its tasks, passed to its init on the kernel command line.
+/// The micro guest. Its init reads its tasks from the extra kernel arguments.
 pub fn micro(name: &str, kernel_args: &str, change: impl FnOnce(&mut VmSpecFields)) -> Result<VmSpec> {
     direct_boot_spec("micro", name, kernel_args, 256, change)
 }
 
-/// The debian guest, on a clone of its disk. `kernel_args` are added to its kernel command line.
+/// The debian guest, on a clone of its disk, with extra kernel arguments.
 pub fn debian(name: &str, clone: &Path, kernel_args: &str) -> Result<VmSpec> {
     let mut root = disk("root", clone, DiskFormat::Qcow2, DEBIAN_DISK_MB)?;
     let location = DiskLocation::File { path: debian_disk()? };
@@ -103,7 +103,7 @@ pub async fn wait_for_agent(machine: &Machine) -> Result<()> {
 /// Waits until the micro guest has loaded all drivers and started its tasks. Its agent answers earlier.
 pub async fn wait_for_boot(machine: &Machine) -> Result<()> {
     wait_for_agent(machine).await?;
-    // The guest waits by itself: it would boot more slowly if it had to start a program for each look.
+    // The loop runs in the guest, which would boot more slowly if it had to start a program for each poll.
     let wait = GuestExec::new("/bin/sh").args(["-c", "until [ -e /run/booted ]; do usleep 100000; done"]);
     let outcome = machine.agent().exec(&wait, CONSOLE_IDLE_TIMEOUT).await?;
     ensure!(
@@ -132,7 +132,7 @@ pub async fn disk_dmesg(machine: &Machine) -> Result<String> {
     Ok(output)
 }
 
-/// Whether they say that the disk was not in order.
+/// Whether kernel messages show that the file system needed recovery.
 pub fn mentions_fs_recovery(output: &str) -> bool {
     ["recovery complete", "orphan", "recovering journal", "replay"]
         .iter()

@@ -81,7 +81,7 @@ impl TestHost {
         })
     }
 
-    /// A place whose QEMUs run as this user. They can traverse its directory but not list it.
+    /// A host whose QEMUs run as this user. They can traverse its directory but not list it.
     pub async fn with_user(owner: ProcessOwner) -> Result<Self> {
         let mut test_host = Self::new().await?;
         std::fs::set_permissions(&test_host.directory, PermissionsExt::from_mode(0o711))?;
@@ -90,7 +90,7 @@ impl TestHost {
         Ok(test_host)
     }
 
-    /// A place that another process created and will clean up.
+    /// Uses a directory that another process created and will clean up.
     pub async fn at(directory: &Path) -> Result<Self> {
         let host = Hypervisor {
             vms: directory.join("vms"),
@@ -170,7 +170,7 @@ impl TestHost {
         Ok(())
     }
 
-    /// Every QEMU of this place.
+    /// Every QEMU of this host.
     pub fn qemus(&self) -> Vec<Pid> {
         let is_qemu = |pid: &Pid| {
             std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with("qemu-system"))

@@ -85,7 +85,7 @@ pub struct MemberClient {
 }
 
 impl MemberClient {
-    /// `timeout` is the timeout of each call. Must be called on a runtime.
+    /// The timeout applies to each call. Must be called on a runtime.
     pub fn new(address: &str, timeout: Duration) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(CONNECT_TIMEOUT);
         Ok(Self::with_channel(address, endpoint.connect_lazy(), timeout))

@@ -44,7 +44,7 @@ pub struct StoreCluster<'lab> {
 }
 
 impl<'lab> StoreCluster<'lab> {
-    /// Founds a cluster on the first `voters` hosts and waits until all agree. Other hosts are spare.
+    /// Bootstraps a cluster on the first `voters` hosts and waits until all agree. Other hosts are spare.
     pub async fn bootstrap(lab: &'lab Lab, voters: usize, env: MemberEnv) -> anyhow::Result<Self> {
         let fleet = Self {
             lab,

@@ -7,7 +7,8 @@ use super::Checker;
 use crate::store::TxnAuthor;
 use crate::world::World;
 
-/// What a dead process had heard counts for two heartbeats; after that, a controller round and a commit may take long.
+/// A dead server's observations stay valid for two heartbeats; after that, a controller round and a commit may take
+/// long.
 const EVIDENCE_GRACE_MS: u64 = 10_000;
 
 impl Checker {
