@@ -9,15 +9,15 @@
 //!   vmids       which vmid a new VM gets
 //!   show        what clients see of VMs, hosts and operations
 //!   history     what changed between two revisions, for streams that resume
-//!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
-//!   logins      passwords, and the logins of browsers;  alerts: where the cluster reports problems
+//!   vms, operations, hosts, networks, images, volumes, events, console, connect    the services, call by call
+//!   access      users, passwords, browser logins, and a new key of the cluster
 //!   snapshots, backups, transfer    begin operations on disks;  local: what only this host can answer
 //!   workflows   operations of several items: clones, several VMs in turn, patches, upgrades
 //!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
-//!   authority   takes a new key of the cluster
-//!   guests       what happens inside of guests, through their agents
-//!   exposed     the ports of this host that lead to VMs;  telemetry: what guests report
+//!   alerts      where the cluster reports problems
+//!   guests      what happens inside of guests, through their agents
+//!   telemetry   what guests report
 //! ```
 //! Must never: write without comparing the revision that the decision was based on, carry out a repeated request twice,
 //! or keep a caller waiting beyond its deadline.

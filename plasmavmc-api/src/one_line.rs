@@ -38,6 +38,6 @@ mod tests {
         let long = format!("web\nERROR {}", "x".repeat(1 << 20));
         let status = Status::from(ApiError::VmNotFound(long));
         assert!(status.message().len() <= 1024 && !status.message().contains('\n'));
-        assert!(status.message().ends_with("xx"));
+        assert!(status.message().ends_with("xx not found"));
     }
 }

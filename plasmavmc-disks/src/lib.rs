@@ -5,7 +5,7 @@
 //!   files       which other files of the host a VM may name
 //!   images      pulls, copies and removes images
 //!   replicas    one task for each VM that has a replica here
-//!   layers      seals, merges and replaces the files of a disk;  turns: one at a time for each VM
+//!   layers      seals, merges and replaces the files of a disk;  locks: one at a time for each VM
 //!   operations  snapshot, revert, backup, restore, import, export; the scheduler of backup plans
 //! ```
 //! Must never: start or place a VM, or create a disk in place of one that is missing.

@@ -6,9 +6,9 @@
 //! ```text
 //!   Wanted --+-- links --> ip, bridge: a bridge and a tunnel for each private network; a bridge for each VLAN
 //!            +-- rules --> nft:        what guests may send; NAT; who may send into a tunnel
-//!            +-- names --> dnsmasq:    names and DHCP, one process for each private network
+//!            +-- dnsmasq:              names and DHCP, one process for each private network
 //! ```
-//! A VM on the LAN is attached to a bridge that the administrator created, or directly to a network card (`direct`).
+//! A VM on the LAN is attached to a bridge that the administrator created, or directly to a network card (`macvtap`).
 //!
 //! Must never happen: a link, a rule or a process of somebody else is changed; a running VM loses its network because
 //! the server restarts; a guest sends a packet before the rules for it are loaded.

@@ -1,5 +1,5 @@
-//! Gets images from outside into a pool of this host, and keeps replicas of disks for VMs of other hosts ([`replica`]).
-//! Reads and writes the content of disks for backups ([`content`]), and calls the program that stores them ([`backup`]).
+//! Gets images from outside into a pool of this host, and keeps replicas of disks for VMs of other hosts ([`replicas`]).
+//! Reads and writes the content of disks for backups ([`content`]), and calls the program that stores them ([`backups`]).
 //!
 //! ```text
 //!   catalogue: name --> address --fetch--> file with the published checksum --import--> POOL/image-DIGEST

@@ -155,7 +155,7 @@ counter!(
     Epoch
 );
 counter!(
-    /// The version of a VM's [`Copies`](crate::Copies). Replicas and exports are identified by the epoch that created
+    /// The version of a VM's [`Copies`](crate::ReplicaRecord). Replicas and exports are identified by the epoch that created
     /// them, so no id is reused.
     ReplicaEpoch
 );

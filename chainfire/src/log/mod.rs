@@ -17,7 +17,8 @@
 //! - `watermark`: a log whose end is missing opens without an error, so its end position is also stored elsewhere;
 //! - `open`: the member promises nothing before everything that was read is synced (again, if necessary);
 //! - `writer`: the first error stops all writes; an acknowledged write is in the watermark first;
-//! - `ahead`: entries that a leader replicates before its own sync are applied and reported as committed only after it;
+//! - `sync_gate`: entries that a leader replicates before its own sync are applied and reported as committed only
+//!   after it;
 //! - chunks are small, because the newest one is held in memory completely.
 //!
 //! Two things are not guaranteed. If a truncation is the very last record, a crash may undo it. This is harmless: the

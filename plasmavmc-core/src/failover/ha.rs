@@ -20,7 +20,7 @@ pub const MIN_VOTERS: usize = 3;
 pub enum LeaseDecision {
     Leased,
     /// Not leased, for a reason that may pass soon. A VM that is leased already stays leased: a pool may be missing
-    /// only until its server has restarted. The text completes a sentence that begins with "it is not leased".
+    /// only until its server has restarted. The text is the reason.
     Deferred(String),
     /// As `Deferred`, but for a lasting reason: a VM that is leased already stops being leased.
     Ineligible(String),

@@ -23,7 +23,7 @@ const MAX_SIMULATED_FAILURES: usize = 32;
 pub struct UnprotectedVm {
     pub vm: VmId,
     pub host: HostId,
-    /// Completes a sentence that begins with "it is not leased".
+    /// Why the VM does not fail over.
     pub reason: String,
 }
 

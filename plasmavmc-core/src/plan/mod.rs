@@ -9,7 +9,7 @@
 //!   recovery_hold  VMs from before the cluster was recovered that may run on a lost host
 //!   place     VMs that are wanted on and not placed yet
 //!   relocate  stopped VMs on a host that cannot start them, or is being drained
-//!   copies    which hosts have copies of replicated disks; VMs whose host has lost what it had of them
+//!   replicas  which hosts have replicas of disks; VMs whose host has lost what it had of them
 //!   migrations  of VMs on a host that is drained or shut down; else one that balances the hosts
 //!   waiting   why something waits
 //!   garbage   operations that were kept long enough

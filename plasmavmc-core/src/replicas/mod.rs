@@ -1,15 +1,15 @@
 //! Replicated disks: which host has which data, and which may run the VM.
 //!
 //! A VM has replicas of its disks on the local disks of several hosts. QEMU runs on one of them, the *primary*, and
-//! acknowledges a write only when all replicas *in* the set have it. One record ([`Copies`]) lists the set. Three
+//! acknowledges a write only when all replicas *in* the set have it. One record (`ReplicaRecord`) lists the set. Three
 //! functions decide everything, each from the record and its caller's observations: [`primary::step`],
 //! [`replica::step`], [`leader::step`].
 //!
 //! ```text
-//!            owner: commit, then copy             owner: all written and flushed, then commit
+//!          primary: commit, then copy           primary: all written and flushed, then commit
 //!     out ----------------------------> copying ----------------------------------------------> in
 //!      ^                                                                                         |
-//!      +------------------- owner: commit, then take it out of QEMU, then go on -----------------+
+//!      +----------------- primary: commit, then take it out of QEMU, then go on -----------------+
 //! ```
 //!
 //! A reboot loses unflushed writes, so membership in the set is tied to the host's boot: a replica is *in sync* if it

@@ -301,7 +301,7 @@ async fn a_cgroup_is_joined_and_removed_and_what_it_cannot_do_is_noted() {
     let processes = fs::read_to_string(format!("{directory}/cgroup.procs")).expect("its cgroup");
     assert_eq!(processes.trim(), held.pid.to_string());
     for file in ["cpu.weight", "memory.max"] {
-        let noted = held.notes.iter().any(|note| note.starts_with(file));
+        let noted = held.notes.iter().any(|note| note.contains(file));
         let there = fs::exists(format!("{directory}/{file}")).expect("a look");
         assert_eq!(noted, !there, "{file}: {:?}", held.notes);
     }

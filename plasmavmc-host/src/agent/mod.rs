@@ -3,7 +3,7 @@
 //! ```text
 //!   instance             which boot of which machine this is
 //!   hardware             distinguishes this machine from another one with a copy of its disk
-//!   heartbeat            opens the session and sends heartbeats, with what this host has (facts)
+//!   heartbeat            opens the session and sends heartbeats, with what this host has (inventory)
 //!   lease                sends the guard the deadline of leased VMs after every committed heartbeat
 //!   vms                  the loop: stored and local state -> core::reconcile -> QEMU and transactions
 //!   shutdown             a shutdown of this host without a quorum

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  guard's list --+
-//!  runtime directories +--> evidence, per VM --> judge --> take over, collect, clear, or report
+//!  runtime directories +--> evidence, per VM --> classify --> take over, collect, clear, or report
 //!  /proc ---------+
 //! ```
 //! Must never happen: a QEMU killed because we do not know it; a directory removed while a process uses it; a VM

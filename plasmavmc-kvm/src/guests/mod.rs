@@ -1,6 +1,6 @@
 //! Guest health checks and repairs through the guest agent, file transfer, and the installation of plasmavmc-agent.
 //!
-//! One short script in the guest collects the data. `judge` turns its output into findings, and needs no guest.
+//! One short script in the guest collects the data. `diagnose` turns its output into findings, and needs no guest.
 //!
 //! Must never: change anything in a guest during a check; wait for a silent agent longer than [`AGENT_TIMEOUT`].
 

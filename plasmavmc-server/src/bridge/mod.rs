@@ -1,8 +1,8 @@
 //! `plasmavmc-server setup-bridge` and `remove-bridge`: add this host's NIC to the bridge `br0`, and remove it again,
 //! without losing connectivity.
 //!
-//! The rollback is armed first (`undo`). Then the change is applied, and kept only if the connectivity check passes
-//! (`contact`). Only then is the persistent network configuration updated.
+//! The rollback is armed first (`rollback`). Then the change is applied, and kept only if the connectivity check passes
+//! (`connectivity`). Only then is the persistent network configuration updated.
 
 mod connectivity;
 mod rollback;

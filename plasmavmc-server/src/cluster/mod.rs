@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   enrolment    takes this server into a cluster
-//!   identity     who this host is;  presence: where others reach it, and its certificates
+//!   identity     who this host is;  endpoint: where others reach it, and its certificates
 //!   member       what runs once it belongs to a cluster: store, cache, controller, host agent, cluster port
 //!   records      what this server writes about itself
 //!   admit        the other side of joining; tokens: who may join

@@ -196,8 +196,7 @@ mod tests {
         assert_eq!(
             decisions(&cluster),
             [
-                "cluster timings changed: heartbeat 0.5 s, which was 1.0 s; freeze after 2.5 s, \
-                 which was 4.0 s; failover after 4.0 s, which was 6.0 s"
+                "cluster timings changed: heartbeat 0.5 s (was 1.0 s); freeze after 2.5 s (was 4.0 s); failover after 4.0 s (was 6.0 s)"
             ]
         );
         // A repeated request writes nothing.

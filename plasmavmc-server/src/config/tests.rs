@@ -239,7 +239,7 @@ fn what_does_not_go_together_is_refused() {
         &["--advertise", "0.0.0.0:1"],
         &["--advertise: 0.0.0.0:1 is a wildcard address"],
     );
-    check("", &["--accel", "xen"], &["--accel: accel = \"xen\" is unknown"]);
+    check("", &["--accel", "xen"], &["--accel: invalid accel = \"xen\""]);
     check("", &["--name", "Ä"], &["--name: invalid host name"]);
     check("", &["--log", "a=b=c"], &["--log: "]);
     check(

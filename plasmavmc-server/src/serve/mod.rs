@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   data_dir   directories, the claim to them, descriptors
-//!   ports      the client port                              calls      what happens around every call
-//!   methods    what the client port serves                  names      under which names it is called
+//!   ports      the client port                              middleware     what happens around every call
+//!   methods    what the client port serves                  allowed_hosts  under which names it is called
 //!   access     who calls, and what each method needs
-//!   body_limits  requests that are not complete yet              metrics    what is measured; guests: in VMs
-//!   audit      who did what                                 page       the web page; sockets: its consoles
+//!   body_limits  requests that are not complete yet         metrics        what is measured; guest_metrics: in VMs
+//!   audit      who did what                                 page           the web page; websocket: its consoles
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.

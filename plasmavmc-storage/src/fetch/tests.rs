@@ -196,7 +196,7 @@ fn what_a_publisher_does_wrong_is_told_in_words_that_help() {
         ("circle", "too many redirects"),
         ("away", "invalid response"),
         ("flood", "requires 1048576 MiB, but only 1 MiB"),
-        ("busy", "status 503: try again later"),
+        ("busy", "status 503): try again later"),
         ("moved", "Specify the new URL manually"),
     ] {
         let download = Download::after(b"");

@@ -438,7 +438,7 @@ mod tests {
         let found = problems(&[("plasmavmc-core", "chrono", DependencyKind::Normal)]);
         assert_eq!(
             found,
-            ["plasmavmc-core: layers: must not use chrono (allowed: serde, serde_json, thiserror)"]
+            ["plasmavmc-core: layers: must not use chrono (allowed: ipnet, serde, serde_json, thiserror)"]
         );
     }
 

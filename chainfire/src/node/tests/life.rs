@@ -129,7 +129,7 @@ async fn a_damaged_log_of_a_lone_member_is_refused_with_the_remedy() {
     node.shutdown().await;
     std::fs::remove_file(directory.path().join("watermark")).unwrap();
     let error = refused(directory.path(), StartMode::Resume).await.to_string();
-    assert!(error.contains("snapshot restore"), "{error}");
+    assert!(error.contains("from a backup"), "{error}");
     assert!(directory.path().join("log").exists(), "nothing was moved");
 }
 

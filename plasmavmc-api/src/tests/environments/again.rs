@@ -63,7 +63,7 @@ async fn a_running_vm_is_stopped_for_another_address_only_if_allowed() {
         refused,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "names network 'green'",
+        "refers to network 'green'",
     );
 
     let mut request = shop([web("blue", "10.90.1.20")]);

@@ -56,7 +56,10 @@ const WRONG_VMS: &[(&str, &str)] = &[
     ("memory_mb: 1.3G", "not a whole number of MiB"),
     ("rng: 1", "rng is 1; expected true or false"),
     ("rng: yes", "rng is \"yes\"; expected true or false"),
-    ("protected: 'true'", "protected is \"true\"; expected true or false"),
+    (
+        "deletion_protection: 'true'",
+        "deletion_protection is \"true\"; expected true or false",
+    ),
     ("firmware: efi", "firmware is \"efi\"; did you mean uefi?"),
     ("firmware: 1", "expected one of bios, uefi, uefi_secure_boot"),
     ("ha: maybe", "ha is \"maybe\"; expected one of auto, on, off"),
@@ -443,7 +446,7 @@ fn a_password_that_everybody_can_read_is_a_warning() {
         assert!(warnings.iter().all(|warning| {
             warning
                 .to_string()
-                .starts_with("a.yaml:4: vms.a.cloud_init.user_data has")
+                .starts_with("a.yaml:4: vms.a.cloud_init.user_data contains")
         }));
     }
 }

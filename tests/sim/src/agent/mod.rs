@@ -1,7 +1,7 @@
 //! The I/O of a host, modelled after the daemon: what it sends, waits for, and executes.
 //!
 //! ```text
-//!   contact the session and the heartbeats
+//!   session the session and the heartbeats
 //!   lifecycle  servers that start, catch up and take over
 //!   observe  the state of the host, and the decisions based on it
 //!   actions  executes decisions and handles their results

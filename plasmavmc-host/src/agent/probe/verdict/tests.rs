@@ -198,7 +198,7 @@ fn a_host_that_offers_another_directory_is_no_company() {
     );
     let later = memory.evaluate(&with_two, &stranger(true), GRACE_PERIOD_MS);
     assert!(
-        matches!(&later, SharingStatus::NotShared(why) if why.starts_with("three ")),
+        matches!(&later, SharingStatus::NotShared(why) if why.contains("on three ")),
         "{later:?}"
     );
     // This stays so when the other host stops offering the pool, too. Otherwise both would start again.
