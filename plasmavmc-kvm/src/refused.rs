@@ -172,30 +172,28 @@ impl fmt::Display for PreflightError {
 impl PreflightReason {
     fn remedy(&self) -> String {
         match self {
-            PreflightReason::ProgramMissing { program } if program.ends_with("qemu-img") => {
-                "Install qemu-utils.".to_owned()
-            }
-            PreflightReason::ProgramMissing { program } if program == "swtpm" => "Install swtpm.".to_owned(),
-            PreflightReason::ProgramMissing { .. } => "Install qemu-system-x86, or specify its path.".to_owned(),
-            PreflightReason::QemuTooOld { .. } => format!("Install QEMU {} or newer.", QemuVersion::MIN_SUPPORTED),
-            PreflightReason::ProgramFailed { program, .. } => format!("Run {program} manually to see its output."),
-            PreflightReason::UnknownMachine {
+            Self::ProgramMissing { program } if program.ends_with("qemu-img") => "Install qemu-utils.".to_owned(),
+            Self::ProgramMissing { program } if program == "swtpm" => "Install swtpm.".to_owned(),
+            Self::ProgramMissing { .. } => "Install qemu-system-x86, or specify its path.".to_owned(),
+            Self::QemuTooOld { .. } => format!("Install QEMU {} or newer.", QemuVersion::MIN_SUPPORTED),
+            Self::ProgramFailed { program, .. } => format!("Run {program} manually to see its output."),
+            Self::UnknownMachine {
                 newest: Some(newest), ..
             } => {
                 format!("Use {newest} or older, or an alias: q35, pc.")
             }
-            PreflightReason::UnknownMachine { newest: None, .. } => "Use q35 or pc.".to_owned(),
-            PreflightReason::MemoryExceedsHost { host_mb, .. } => {
+            Self::UnknownMachine { newest: None, .. } => "Use q35 or pc.".to_owned(),
+            Self::MemoryExceedsHost { host_mb, .. } => {
                 format!("Specify less than {host_mb} MB, or use a host with more memory.")
             }
-            PreflightReason::NoBridge { bridge } => {
+            Self::NoBridge { bridge } => {
                 format!("Create it (ip link add {bridge} type bridge), or specify another bridge.")
             }
-            PreflightReason::NotABridge { .. } => "Specify a bridge.".to_owned(),
-            PreflightReason::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),
-            PreflightReason::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
-            PreflightReason::Missing { .. } => "Create it, or correct the path.".to_owned(),
-            PreflightReason::NotAllowed { allowed, .. } => {
+            Self::NotABridge { .. } => "Specify a bridge.".to_owned(),
+            Self::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),
+            Self::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
+            Self::Missing { .. } => "Create it, or correct the path.".to_owned(),
+            Self::NotAllowed { allowed, .. } => {
                 let directories: Vec<_> = allowed.iter().map(|path| path.to_string_lossy()).collect();
                 let put = match directories.as_slice() {
                     [] => String::new(),
@@ -204,41 +202,37 @@ impl PreflightReason {
                 let add = if put.is_empty() { "Add" } else { put.as_str() };
                 format!("{add} its directory to allow under [files] in the configuration of this host.")
             }
-            PreflightReason::Reserved { .. } => {
-                "Specify a volume by its pool, or copy the file to another directory.".to_owned()
-            }
-            PreflightReason::Symlink { .. } => "Specify the resolved path.".to_owned(),
-            PreflightReason::WriteProtected { path } => format!(
+            Self::Reserved { .. } => "Specify a volume by its pool, or copy the file to another directory.".to_owned(),
+            Self::Symlink { .. } => "Specify the resolved path.".to_owned(),
+            Self::WriteProtected { path } => format!(
                 "Use a clone of it (from=), or open it read-only. If no disk is a clone of it any more: chmod u+w {}",
                 path.display()
             ),
-            PreflightReason::NotAFile { .. } => "Specify an image file or a block device.".to_owned(),
-            PreflightReason::NotReadable { .. } => "Correct its owner and permissions.".to_owned(),
-            PreflightReason::ReadOnly { .. } => "Make it writable, or open it read-only.".to_owned(),
-            PreflightReason::Exists { .. } => "Choose another name, or delete it first.".to_owned(),
-            PreflightReason::StorageHangs { .. } => "Check that the storage is reachable, and try again.".to_owned(),
-            PreflightReason::WrongFormat { .. } => "Specify the actual format, or convert the image.".to_owned(),
-            PreflightReason::Corrupt { .. } => "Restore it from a backup; run `qemu-img check` for details.".to_owned(),
-            PreflightReason::SizeMismatch { .. } => "Specify the actual size, or resize the image first.".to_owned(),
-            PreflightReason::WouldShrink { .. } => "Specify at least the current size.".to_owned(),
-            PreflightReason::BackingMismatch { .. } => {
+            Self::NotAFile { .. } => "Specify an image file or a block device.".to_owned(),
+            Self::NotReadable { .. } => "Correct its owner and permissions.".to_owned(),
+            Self::ReadOnly { .. } => "Make it writable, or open it read-only.".to_owned(),
+            Self::Exists { .. } => "Choose another name, or delete it first.".to_owned(),
+            Self::StorageHangs { .. } => "Check that the storage is reachable, and try again.".to_owned(),
+            Self::WrongFormat { .. } => "Specify the actual format, or convert the image.".to_owned(),
+            Self::Corrupt { .. } => "Restore it from a backup; run `qemu-img check` for details.".to_owned(),
+            Self::SizeMismatch { .. } => "Specify the actual size, or resize the image first.".to_owned(),
+            Self::WouldShrink { .. } => "Specify at least the current size.".to_owned(),
+            Self::BackingMismatch { .. } => {
                 "If the disk is a clone of that image, specify the image as backing; otherwise convert the disk."
                     .to_owned()
             }
-            PreflightReason::BackingUnused { .. } => "Omit backing, or recreate the image as a clone.".to_owned(),
-            PreflightReason::ExternalData { .. } => "Convert it to a self-contained image.".to_owned(),
-            PreflightReason::InUse { .. } => {
-                "Stop that process; a force-stopped VM releases the file immediately.".to_owned()
-            }
-            PreflightReason::BackingInUse { .. } => "Stop the writer, copy the file, and clone the copy.".to_owned(),
-            PreflightReason::NoSpace { .. } => "Free some space there, or use another directory.".to_owned(),
-            PreflightReason::NoDirectIo { .. } => "Use cache writeback.".to_owned(),
-            PreflightReason::Unresolved { .. } => "Check that the pool is available on this host.".to_owned(),
-            PreflightReason::TapCountMismatch { .. } => "Create one descriptor for each queue.".to_owned(),
-            PreflightReason::UnsafeText { .. } => "Rename it.".to_owned(),
-            PreflightReason::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
-            PreflightReason::BusNotReplicable => "Use virtio_blk.".to_owned(),
-            PreflightReason::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
+            Self::BackingUnused { .. } => "Omit backing, or recreate the image as a clone.".to_owned(),
+            Self::ExternalData { .. } => "Convert it to a self-contained image.".to_owned(),
+            Self::InUse { .. } => "Stop that process; a force-stopped VM releases the file immediately.".to_owned(),
+            Self::BackingInUse { .. } => "Stop the writer, copy the file, and clone the copy.".to_owned(),
+            Self::NoSpace { .. } => "Free some space there, or use another directory.".to_owned(),
+            Self::NoDirectIo { .. } => "Use cache writeback.".to_owned(),
+            Self::Unresolved { .. } => "Check that the pool is available on this host.".to_owned(),
+            Self::TapCountMismatch { .. } => "Create one descriptor for each queue.".to_owned(),
+            Self::UnsafeText { .. } => "Rename it.".to_owned(),
+            Self::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
+            Self::BusNotReplicable => "Use virtio_blk.".to_owned(),
+            Self::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
         }
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
 use futures::future::join_all;
-use plasmavmc_api::LocalHost;
 use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver};
+use plasmavmc_api::{LocalHost, Member};
 use plasmavmc_core::alerts::{AlertTracker, problems};
 use plasmavmc_core::view::Stored;
 use plasmavmc_proto::node::ListeningRequest;
@@ -46,6 +46,17 @@ struct AlertLeaderState {
 }
 
 impl Alerter {
+    pub fn new(member: &Member, leadership: watch::Receiver<bool>) -> Self {
+        Self {
+            local: Arc::clone(&member.local),
+            host: member.backend.host,
+            kv: Arc::clone(&member.backend.kv),
+            cache: member.backend.cache.clone(),
+            leadership,
+            tls: Arc::clone(&member.tls.client_config),
+        }
+    }
+
     /// Runs until it is dropped.
     pub async fn run(self) {
         let (began, mut leader_state) = (Instant::now(), AlertLeaderState::default());

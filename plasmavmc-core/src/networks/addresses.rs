@@ -71,13 +71,8 @@ pub fn with_addresses(
                 };
                 let is_free =
                     |address: &NetworkAddress| !taken.contains(address) && !view.addresses.contains_key(address);
-                match private
-                    .guest_addresses()
-                    .map(address)
-                    .filter(is_free)
-                    .take(skipped + 1)
-                    .last()
-                {
+                let free = private.guest_addresses().map(address).filter(is_free);
+                match free.take(skipped + 1).last() {
                     Some(free) => {
                         nic.address = Some(free.address);
                         taken.insert(free);

@@ -43,17 +43,7 @@ impl Guard {
         if self.children.len() >= MAX_CHILDREN {
             return Err(GuardRefusal::Full { limit: MAX_CHILDREN });
         }
-        let mut problems = order.problems();
-        if descriptors.len() != order.descriptors_expected() {
-            problems.push(format!(
-                "received {} descriptors, expected {}",
-                descriptors.len(),
-                order.descriptors_expected()
-            ));
-        }
-        if !problems.is_empty() {
-            return Err(GuardRefusal::Invalid { problems });
-        }
+        validate(&order, descriptors)?;
         if order.lease.is_some() {
             self.require_lease()?;
         }
@@ -214,4 +204,19 @@ impl Guard {
             self.abort_launch(vm, GuardRefusal::LaunchTimeout { after_ms });
         }
     }
+}
+
+fn validate(order: &SpawnRequest, descriptors: &[OwnedFd]) -> Result<(), GuardRefusal> {
+    let mut problems = order.problems();
+    if descriptors.len() != order.descriptors_expected() {
+        problems.push(format!(
+            "received {} descriptors, expected {}",
+            descriptors.len(),
+            order.descriptors_expected()
+        ));
+    }
+    if !problems.is_empty() {
+        return Err(GuardRefusal::Invalid { problems });
+    }
+    Ok(())
 }

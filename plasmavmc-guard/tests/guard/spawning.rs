@@ -131,84 +131,6 @@ async fn descriptors_arrive_under_their_numbers_and_a_lock_lasts_as_long_as_the_
 }
 
 #[tokio::test]
-async fn a_launch_that_fails_says_where_and_leaves_nothing() {
-    type Break = fn(&Place, &mut SpawnRequest);
-    let cases: [(Break, LaunchStep, Option<i32>); 8] = [
-        (
-            |_, order| order.program = "/no/such".into(),
-            LaunchStep::Execute,
-            Some(2),
-        ),
-        (
-            |_, order| order.program = "/etc/passwd".into(),
-            LaunchStep::Execute,
-            Some(13),
-        ),
-        (
-            |_, order| order.working_directory = "/no/such".into(),
-            LaunchStep::WorkingDirectory,
-            Some(2),
-        ),
-        (
-            |place, order| {
-                symlink("/etc/passwd", place.path().join("link")).expect("a link");
-                order.output = OutputTarget::File("link".into());
-            },
-            LaunchStep::Output,
-            Some(40),
-        ),
-        (
-            |place, order| {
-                fs::write(place.path().join("one"), "").expect("a file");
-                fs::hard_link(place.path().join("one"), place.path().join("two")).expect("a second name");
-                order.output = OutputTarget::File("one".into());
-            },
-            LaunchStep::Output,
-            None,
-        ),
-        (
-            |_, order| order.output = OutputTarget::File("/dev/zero".into()),
-            LaunchStep::Output,
-            None,
-        ),
-        (
-            |_, order| order.open_files = Some(u64::MAX - 1),
-            LaunchStep::Limits,
-            Some(1),
-        ),
-        (
-            |place, order| {
-                let directory = place.path().join("plain").display().to_string();
-                let (cpu_weight, memory_max) = (None, None);
-                order.cgroup = Some(Cgroup {
-                    directory,
-                    cpu_weight,
-                    memory_max,
-                });
-            },
-            LaunchStep::Cgroup,
-            None,
-        ),
-    ];
-    let place = Place::with_guard();
-    let client = place.client();
-    for (break_it, expected_step, expected_errno) in cases {
-        let mut order = place.script("exit 0");
-        break_it(&place, &mut order);
-        let vm = order.key.vm.to_string();
-        match client.spawn(order, &[]).await {
-            Err(CallError::Refused(GuardRefusal::Launch { step, errno, .. })) => {
-                assert_eq!((step, errno), (expected_step, expected_errno));
-            }
-            other => panic!("{expected_step:?}: {other:?}"),
-        }
-        assert_eq!(processes_naming(&vm), [], "{expected_step:?}");
-        assert_eq!(place.records(), Vec::<String>::new());
-    }
-    assert_eq!(client.list().await.expect("a list"), []);
-}
-
-#[tokio::test]
 async fn a_vm_is_held_once_and_a_repeated_order_starts_nothing() {
     let place = Place::with_guard();
     let client = place.client();
@@ -352,4 +274,86 @@ async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
     assert_eq!(processes_naming(&vm), []);
     assert!(!fs::exists(place.path().join("executed")).expect("a look"));
     assert!(frozen.is_gone_or_empty());
+}
+
+type Break = fn(&Place, &mut SpawnRequest);
+
+fn launch_failures() -> [(Break, LaunchStep, Option<i32>); 8] {
+    [
+        (
+            |_, order| order.program = "/no/such".into(),
+            LaunchStep::Execute,
+            Some(2),
+        ),
+        (
+            |_, order| order.program = "/etc/passwd".into(),
+            LaunchStep::Execute,
+            Some(13),
+        ),
+        (
+            |_, order| order.working_directory = "/no/such".into(),
+            LaunchStep::WorkingDirectory,
+            Some(2),
+        ),
+        (
+            |place, order| {
+                symlink("/etc/passwd", place.path().join("link")).expect("a link");
+                order.output = OutputTarget::File("link".into());
+            },
+            LaunchStep::Output,
+            Some(40),
+        ),
+        (
+            |place, order| {
+                fs::write(place.path().join("one"), "").expect("a file");
+                fs::hard_link(place.path().join("one"), place.path().join("two")).expect("a second name");
+                order.output = OutputTarget::File("one".into());
+            },
+            LaunchStep::Output,
+            None,
+        ),
+        (
+            |_, order| order.output = OutputTarget::File("/dev/zero".into()),
+            LaunchStep::Output,
+            None,
+        ),
+        (
+            |_, order| order.open_files = Some(u64::MAX - 1),
+            LaunchStep::Limits,
+            Some(1),
+        ),
+        (
+            |place, order| {
+                let directory = place.path().join("plain").display().to_string();
+                let (cpu_weight, memory_max) = (None, None);
+                order.cgroup = Some(Cgroup {
+                    directory,
+                    cpu_weight,
+                    memory_max,
+                });
+            },
+            LaunchStep::Cgroup,
+            None,
+        ),
+    ]
+}
+
+#[tokio::test]
+async fn a_launch_that_fails_says_where_and_leaves_nothing() {
+    let place = Place::with_guard();
+    let client = place.client();
+    for (break_it, expected_step, expected_errno) in launch_failures() {
+        let mut order = place.script("exit 0");
+        break_it(&place, &mut order);
+        let vm = order.key.vm.to_string();
+        match client.spawn(order, &[]).await {
+            Err(CallError::Refused(GuardRefusal::Launch { step, errno, .. })) => {
+                assert_eq!((step, errno), (expected_step, expected_errno));
+            }
+            other => panic!("{expected_step:?}: {other:?}"),
+        }
+        assert_eq!(processes_naming(&vm), [], "{expected_step:?}");
+        assert_eq!(place.records(), Vec::<String>::new());
+    }
+    assert_eq!(client.list().await.expect("a list"), []);
 }

@@ -225,14 +225,7 @@ impl MemberStarter {
             tls,
         }));
         let key_rotation = task::spawn(rotate::follow(Arc::clone(&member), [members, client_port_tls]));
-        let alerter = Alerter {
-            local: Arc::clone(&member.local),
-            host: member.backend.host,
-            kv: Arc::clone(&member.backend.kv),
-            cache: member.backend.cache.clone(),
-            leadership: joined.leadership.clone(),
-            tls: Arc::clone(&member.tls.client_config),
-        };
+        let alerter = Alerter::new(&member, joined.leadership.clone());
         task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let port_forwarding = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();

@@ -127,20 +127,20 @@ pub enum ReplyTo {
         number: u64,
     },
     Heartbeat {
-        run_id: u64,
+        run: u64,
         sent: SentHeartbeat,
     },
     Write {
-        run_id: u64,
+        run: u64,
         vm: plasmavmc_types::VmId,
         number: u64,
     },
     Control {
-        run_id: u64,
+        run: u64,
         round: u64,
     },
     StopGate {
-        run_id: u64,
+        run: u64,
         vm: plasmavmc_types::VmId,
         number: u64,
     },
@@ -171,7 +171,7 @@ pub struct SimStore {
 #[derive(Debug, Clone, Copy)]
 pub struct PendingRead {
     pub requester: usize,
-    pub run_id: u64,
+    pub run: u64,
     pub purpose: ReadPurpose,
     /// The leader that accepted it, its term, and its number of commits at that time.
     pub accepted_by: Option<(usize, u64, usize)>,

@@ -247,14 +247,8 @@ impl VmManager {
                 }
             }
             HostEvent::PowerActionFinished { vm, action_id, outcome } => {
-                if !self.finish_action(vm, action_id) {
-                    return;
-                }
-                let has_outcome = outcome.is_some();
-                self.entries.entry(vm).or_default().outcome = outcome;
-                // Another change interfered: the view shows it in a moment.
-                if !has_outcome {
-                    self.back_off(vm);
+                if self.finish_action(vm, action_id) {
+                    self.on_power_action_finished(vm, outcome);
                 }
             }
             HostEvent::MigrationProgress {
@@ -280,6 +274,15 @@ impl VmManager {
             }
             HostEvent::GuestStatus { vm, attempt, guest } => self.on_guest_status(vm, attempt, guest),
             HostEvent::Readiness { vm, attempt, ready } => self.on_readiness(vm, attempt, ready),
+        }
+    }
+
+    fn on_power_action_finished(&mut self, vm: VmId, outcome: Option<CommandOutcome>) {
+        let has_outcome = outcome.is_some();
+        self.entries.entry(vm).or_default().outcome = outcome;
+        // Another change interfered: the view shows it in a moment.
+        if !has_outcome {
+            self.back_off(vm);
         }
     }
 

@@ -21,14 +21,14 @@ const THAW_TIMEOUT_MS: u64 = 2000;
 const MAX_OPERATION_MS: u64 = 30_000;
 
 impl World {
-    pub fn execute_host_action(&mut self, site: usize, run_id: u64, action: HostAction, snapshot: &HostSnapshot) {
+    pub fn execute_host_action(&mut self, site: usize, run: u64, action: HostAction, snapshot: &HostSnapshot) {
         let name = self.sites[site].name.clone();
         if !matches!(action, HostAction::Retry { .. } | HostAction::Write(_)) {
             let vm_name = self.vm_name(action.vm());
             self.log_detail(|| format!("{name}: {vm_name}: {}", describe_action(&action)));
         }
         match action {
-            HostAction::Write(write) => self.propose_write(site, run_id, *write),
+            HostAction::Write(write) => self.propose_write(site, run, *write),
             HostAction::Launch {
                 vm,
                 incarnation,
@@ -44,50 +44,41 @@ impl World {
                     shared: has_shared_disk(snapshot, vm),
                     receives: false,
                 };
-                self.launch(site, run_id, vm, work);
+                self.launch(site, run, vm, work);
                 self.request_start_approval(site, vm, snapshot);
             }
-            HostAction::CreateDisks { vm, attempt, .. } => self.create_disks(site, run_id, (vm, attempt), snapshot),
-            HostAction::RemoveDisks { vm, attempt } => self.remove_disks(site, run_id, (vm, attempt)),
+            HostAction::CreateDisks { vm, attempt, .. } => self.create_disks(site, run, (vm, attempt), snapshot),
+            HostAction::RemoveDisks { vm, attempt } => self.remove_disks(site, run, (vm, attempt)),
             HostAction::Cont { vm, attempt } => {
                 let duration_ms = self.rng.in_range(self.setup.delays.action);
-                self.begin_work(
-                    site,
-                    run_id,
-                    vm,
-                    (MachineActivity::Cont, VmWork::Cont { attempt }),
-                    duration_ms,
-                );
+                let work = (MachineActivity::Cont, VmWork::Cont { attempt });
+                self.begin_work(site, run, vm, work, duration_ms);
             }
-            HostAction::Kill { vm, attempt, why } => self.kill(site, run_id, (vm, attempt), &why),
-            HostAction::ReceiveMigration { vm, leased, .. } => self.begin_receive(site, run_id, (vm, leased), snapshot),
-            HostAction::SendMigration { vm, .. } => self.begin_send(site, run_id, vm, snapshot),
-            HostAction::ResumeOnDestination { vm, attempt } => {
-                self.begin_resume_after_migration(site, run_id, (vm, attempt), true)
-            }
-            HostAction::ResumeOnSource { vm, attempt } => {
-                self.begin_resume_after_migration(site, run_id, (vm, attempt), false)
-            }
+            HostAction::Kill { vm, attempt, why } => self.kill(site, run, (vm, attempt), &why),
+            HostAction::ReceiveMigration { vm, leased, .. } => self.begin_receive(site, run, (vm, leased), snapshot),
+            HostAction::SendMigration { vm, .. } => self.begin_send(site, run, vm, snapshot),
+            HostAction::ResumeOnDestination { vm, attempt } => self.begin_switchover(site, run, (vm, attempt), true),
+            HostAction::ResumeOnSource { vm, attempt } => self.begin_switchover(site, run, (vm, attempt), false),
             // In this model VMs keep their devices.
             HostAction::ChangeDevice { .. } => {}
-            HostAction::Pause { vm, attempt } => self.begin_pause_or_resume(site, run_id, (vm, attempt), false),
+            HostAction::Pause { vm, attempt } => self.begin_pause_or_resume(site, run, (vm, attempt), false),
             HostAction::Resume { vm, attempt } => {
                 self.check_resume(vm, attempt);
-                self.begin_pause_or_resume(site, run_id, (vm, attempt), true);
+                self.begin_pause_or_resume(site, run, (vm, attempt), true);
             }
-            HostAction::Freeze { vm, .. } => self.freeze(site, run_id, vm),
+            HostAction::Freeze { vm, .. } => self.freeze(site, run, vm),
             HostAction::Thaw {
                 vm,
                 attempt,
                 incarnation,
                 epoch,
-            } => self.thaw(site, run_id, vm, (incarnation, epoch, attempt)),
+            } => self.thaw(site, run, vm, (incarnation, epoch, attempt)),
             HostAction::SetLease { vm, attempt, leased } => {
-                self.set_lease(site, run_id, (vm, attempt), leased.is_some());
+                self.set_lease(site, run, (vm, attempt), leased.is_some());
             }
-            HostAction::Command(ordered) => self.begin_operation(site, run_id, *ordered, snapshot),
+            HostAction::Command(ordered) => self.begin_operation(site, run, *ordered, snapshot),
             HostAction::StopForShutdown { vm, attempt, until_ms } => {
-                self.shut_down_for_departure(site, run_id, (vm, attempt), until_ms, snapshot)
+                self.shut_down_for_departure(site, run, (vm, attempt), until_ms, snapshot)
             }
             HostAction::CleanUp { vm, attempt } => self.clear_machine(site, vm, attempt),
             HostAction::Retry { at_ms, .. } => {
@@ -99,25 +90,25 @@ impl World {
         }
     }
 
-    fn kill(&mut self, site: usize, run_id: u64, (vm, attempt): (VmId, AttemptId), why: &KillReason) {
+    fn kill(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), why: &KillReason) {
         if matches!(why, KillReason::Superseded { .. } | KillReason::Deleted) {
             self.check_kill(site, vm, "superseded or deleted");
         }
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         self.begin_work(
             site,
-            run_id,
+            run,
             vm,
             (MachineActivity::Kill, VmWork::Kill { attempt }),
             duration_ms,
         );
     }
 
-    fn begin_pause_or_resume(&mut self, site: usize, run_id: u64, (vm, attempt): (VmId, AttemptId), resume: bool) {
+    fn begin_pause_or_resume(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), resume: bool) {
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         self.begin_work(
             site,
-            run_id,
+            run,
             vm,
             (MachineActivity::DiskSpace, VmWork::PauseOrResume { attempt, resume }),
             duration_ms,
@@ -143,13 +134,13 @@ impl World {
         self.schedule_reconcile(site, 1);
     }
 
-    pub(super) fn launch(&mut self, site: usize, run_id: u64, vm: VmId, work: VmWork) {
+    pub(super) fn launch(&mut self, site: usize, run: u64, vm: VmId, work: VmWork) {
         if let Some(entry) = self.entry(site, vm) {
             entry.claimed = None;
             entry.launch_failed = None;
         }
         let duration_ms = self.rng.in_range(self.setup.delays.launch);
-        self.begin_work(site, run_id, vm, (MachineActivity::Launch, work), duration_ms);
+        self.begin_work(site, run, vm, (MachineActivity::Launch, work), duration_ms);
     }
 
     fn request_start_approval(&mut self, site: usize, vm: VmId, snapshot: &HostSnapshot) {
@@ -163,7 +154,7 @@ impl World {
         }
     }
 
-    fn create_disks(&mut self, site: usize, run_id: u64, (vm, attempt): (VmId, AttemptId), snapshot: &HostSnapshot) {
+    fn create_disks(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), snapshot: &HostSnapshot) {
         if self.pool.written.contains(&vm) {
             let name = self.vm_name(vm);
             self.report_violation("a disk made anew", format!("{name} has data on its disks"));
@@ -177,10 +168,10 @@ impl World {
             .unwrap_or_default();
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         let work = VmWork::Disks { attempt, volumes };
-        self.begin_work(site, run_id, vm, (MachineActivity::CreateDisks, work), duration_ms);
+        self.begin_work(site, run, vm, (MachineActivity::CreateDisks, work), duration_ms);
     }
 
-    fn remove_disks(&mut self, site: usize, run_id: u64, (vm, attempt): (VmId, AttemptId)) {
+    fn remove_disks(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId)) {
         if self.sites.iter().any(|other| other.is_executing(vm)) {
             let name = self.vm_name(vm);
             self.report_violation("disks removed", format!("{name} still executes"));
@@ -188,7 +179,7 @@ impl World {
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         let volumes = BTreeSet::new();
         let work = VmWork::Disks { attempt, volumes };
-        self.begin_work(site, run_id, vm, (MachineActivity::RemoveDisks, work), duration_ms);
+        self.begin_work(site, run, vm, (MachineActivity::RemoveDisks, work), duration_ms);
     }
 
     pub fn entry(&mut self, site: usize, vm: VmId) -> Option<&mut crate::world::host::SimVmEntry> {
@@ -198,7 +189,7 @@ impl World {
     pub(super) fn begin_work(
         &mut self,
         site: usize,
-        run_id: u64,
+        run: u64,
         vm: VmId,
         (doing, work): (MachineActivity, VmWork),
         duration_ms: u64,
@@ -209,18 +200,10 @@ impl World {
             entry.work = Some(work);
             entry.approval = StartApproval::Granted;
         }
-        self.schedule_in(
-            duration_ms,
-            SimEvent::WorkDone {
-                site,
-                run_id,
-                vm,
-                number,
-            },
-        );
+        self.schedule_in(duration_ms, SimEvent::WorkDone { site, run, vm, number });
     }
 
-    fn propose_write(&mut self, site: usize, run_id: u64, write: HostWrite) {
+    fn propose_write(&mut self, site: usize, run: u64, write: HostWrite) {
         let HostWrite { vm, kind, mut change } = write;
         self.check_change(&change);
         let (number, fresh) = (self.store.next_id(), self.fresh_attempt());
@@ -284,21 +267,13 @@ impl World {
         let txn = SimTxn::new(change, TxnAuthor::Agent(site), what);
         // The break: the guard releases the VM without waiting until this is stored, so the write may get lost.
         if !(self.has_break(Break::LeaseWithdrawn) && ends_lease && self.rng.percent(70)) {
-            self.propose(site, txn, ReplyTo::Write { run_id, vm, number });
+            self.propose(site, txn, ReplyTo::Write { run, vm, number });
         }
-        self.schedule_in(
-            WRITE_TIMEOUT_MS,
-            SimEvent::WriteTimeout {
-                site,
-                run_id,
-                vm,
-                number,
-            },
-        );
+        self.schedule_in(WRITE_TIMEOUT_MS, SimEvent::WriteTimeout { site, run, vm, number });
     }
 
-    pub fn on_write_result(&mut self, site: usize, run_id: u64, (vm, number): (VmId, u64), outcome: TxnOutcome) {
-        if self.sites[site].server_for_run(run_id).is_none() {
+    pub fn on_write_result(&mut self, site: usize, run: u64, (vm, number): (VmId, u64), outcome: TxnOutcome) {
+        if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         let Some(entry) = self.entry(site, vm).filter(|entry| entry.writing == Some(number)) else {
@@ -337,7 +312,7 @@ impl World {
         entry.backoff_until_ms = now_ms + pause;
     }
 
-    fn begin_operation(&mut self, site: usize, run_id: u64, ordered: CommandRequest, snapshot: &HostSnapshot) {
+    fn begin_operation(&mut self, site: usize, run: u64, ordered: CommandRequest, snapshot: &HostSnapshot) {
         let vm = ordered.vm;
         let asks_agent = match &ordered.command {
             LifecycleCommand::Stop { agent_check, .. } => *agent_check == AgentCheck::Pending,
@@ -364,30 +339,14 @@ impl World {
             entry.work = Some(VmWork::Operation { ordered, is_refused });
         }
         if !is_stop {
-            return self.schedule_in(
-                duration_ms,
-                SimEvent::WorkDone {
-                    site,
-                    run_id,
-                    vm,
-                    number,
-                },
-            );
+            return self.schedule_in(duration_ms, SimEvent::WorkDone { site, run, vm, number });
         }
-        self.schedule_in(
-            left,
-            SimEvent::WorkDone {
-                site,
-                run_id,
-                vm,
-                number,
-            },
-        );
+        self.schedule_in(left, SimEvent::WorkDone { site, run, vm, number });
         match passed {
             Some(change) => {
                 self.check_change(&change);
                 let txn = SimTxn::new(*change, TxnAuthor::Agent(site), "gate");
-                self.propose(site, txn, ReplyTo::StopGate { run_id, vm, number });
+                self.propose(site, txn, ReplyTo::StopGate { run, vm, number });
             }
             None => self.request_power_off(site, vm, attempt, duration_ms),
         }
@@ -396,7 +355,7 @@ impl World {
     fn shut_down_for_departure(
         &mut self,
         site: usize,
-        run_id: u64,
+        run: u64,
         (vm, attempt): (VmId, AttemptId),
         until_ms: u64,
         snapshot: &HostSnapshot,
@@ -406,7 +365,7 @@ impl World {
         if self.lacks_agent(site, vm, snapshot) {
             return self.begin_work(
                 site,
-                run_id,
+                run,
                 vm,
                 (MachineActivity::StopForShutdown, VmWork::DepartureShutdown),
                 duration_ms,
@@ -414,7 +373,7 @@ impl World {
         }
         self.begin_work(
             site,
-            run_id,
+            run,
             vm,
             (MachineActivity::StopForShutdown, VmWork::DepartureShutdown),
             left,
@@ -438,8 +397,8 @@ impl World {
     }
 
     /// The check before a stop has ended: it passed, or another change came first.
-    pub fn on_stop_gate_result(&mut self, site: usize, run_id: u64, (vm, number): (VmId, u64), outcome: TxnOutcome) {
-        if self.sites[site].server_for_run(run_id).is_none() {
+    pub fn on_stop_gate_result(&mut self, site: usize, run: u64, (vm, number): (VmId, u64), outcome: TxnOutcome) {
+        if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         let duration_ms = 500 + self.rng.in_range(self.setup.delays.action);
@@ -474,27 +433,19 @@ impl World {
         self.schedule_reconcile(site, 1);
     }
 
-    fn freeze(&mut self, site: usize, run_id: u64, vm: VmId) {
+    fn freeze(&mut self, site: usize, run: u64, vm: VmId) {
         let number = self.store.next_id();
         if let Some(entry) = self.entry(site, vm) {
             entry.lease_action = Some((LeaseActivity::Freezing, number));
         }
         let duration_ms = self.rng.in_range(self.setup.delays.action);
-        self.schedule_in(
-            duration_ms,
-            SimEvent::Frozen {
-                site,
-                vm,
-                run_id,
-                number,
-            },
-        );
+        self.schedule_in(duration_ms, SimEvent::Frozen { site, vm, run, number });
     }
 
     fn thaw(
         &mut self,
         site: usize,
-        run_id: u64,
+        run: u64,
         vm: VmId,
         what: (
             plasmavmc_types::Incarnation,
@@ -506,24 +457,16 @@ impl World {
         let Some(entry) = self.entry(site, vm) else { return };
         entry.lease_action = Some((LeaseActivity::Thawing, number));
         entry.thawing = Some(what);
-        self.schedule_in(
-            THAW_TIMEOUT_MS,
-            SimEvent::ThawTimeout {
-                site,
-                run_id,
-                vm,
-                number,
-            },
-        );
+        self.schedule_in(THAW_TIMEOUT_MS, SimEvent::ThawTimeout { site, run, vm, number });
         if self.has_break(Break::ThawWithoutRead) {
-            return self.send_thaw_request(site, run_id, vm, number);
+            return self.send_thaw_request(site, run, vm, number);
         }
         let server = self.sites[site].server.as_ref();
         let before = server.map_or(0, |server| server.contact.previous_session_index);
         if self.has_break(Break::ThawReadBeforeReopen) && before > 0 {
-            return self.on_thaw_read(site, run_id, (vm, number), before);
+            return self.on_thaw_read(site, run, (vm, number), before);
         }
-        self.read(site, run_id, ReadPurpose::Thaw { vm, number });
+        self.read(site, run, ReadPurpose::Thaw { vm, number });
     }
 }
 

@@ -9,7 +9,7 @@ use crate::world::{LeaseRequest, SimEvent, World};
 const SET_LEASE_TIMEOUT_MS: u64 = 2000;
 
 impl World {
-    pub fn set_lease(&mut self, site: usize, run_id: u64, (vm, attempt): (VmId, AttemptId), leased: bool) {
+    pub fn set_lease(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), leased: bool) {
         let number = self.store.next_id();
         if let Some(entry) = self.entry(site, vm) {
             entry.lease_action = Some((LeaseActivity::Updating, number));
@@ -20,7 +20,7 @@ impl World {
         }
         let request = LeaseRequest {
             vm,
-            run_id,
+            run,
             number,
             attempt,
             leased,
@@ -69,7 +69,7 @@ impl World {
 
     /// The server learns that the request was executed, or times out.
     pub fn on_lease_result(&mut self, site: usize, request: LeaseRequest, done: bool) {
-        if self.sites[site].server_for_run(request.run_id).is_none() {
+        if self.sites[site].server_for_run(request.run).is_none() {
             return;
         }
         let Some(entry) = self.entry(site, request.vm) else {

@@ -27,7 +27,7 @@ impl World {
         if !self.sites[site].powered || self.sites[site].server.is_some() || self.sites[site].awaits_seed {
             return;
         }
-        let (run_id, local) = (self.next_run_id(), self.local_ms(site));
+        let (run, local) = (self.next_run_id(), self.local_ms(site));
         // The first listing, from the server's own disk.
         let hosts = &self.store.at(self.sites[site].applied).view.hosts;
         let with_heartbeats = hosts.iter().filter(|(_, host)| host.heartbeat.is_some());
@@ -46,7 +46,7 @@ impl World {
             previous_session_index: 0,
         };
         here.server = Some(SimServer {
-            run_id,
+            run,
             began_ms: self.now_ms,
             listening_since: None,
             uptimes: Default::default(),
@@ -71,24 +71,17 @@ impl World {
         let name = here.name.clone();
         let runs_vms = !here.witness;
         self.log_fact(|| format!("server of {name} starts"));
-        self.schedule_in(10, SimEvent::StartupRead { site, run_id });
+        self.schedule_in(10, SimEvent::StartupRead { site, run });
         if runs_vms {
-            self.schedule_in(1, SimEvent::Tick { site, run_id });
-            self.schedule_in(
-                20,
-                SimEvent::SessionTimer {
-                    site,
-                    run_id,
-                    number: 0,
-                },
-            );
+            self.schedule_in(1, SimEvent::Tick { site, run });
+            self.schedule_in(20, SimEvent::SessionTimer { site, run, number: 0 });
             if self.has_break(Break::NoBarrierAtStart) {
                 let applied = self.sites[site].applied;
                 self.schedule_in(
                     5,
                     SimEvent::Ready {
                         site,
-                        run_id,
+                        run,
                         index: applied,
                     },
                 );
@@ -117,15 +110,15 @@ impl World {
         }
     }
 
-    pub fn tick(&mut self, site: usize, run_id: u64) {
+    pub fn tick(&mut self, site: usize, run: u64) {
         let now_ms = self.now_ms;
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let ready = server.ready;
-        self.schedule_in(TICK_MS, SimEvent::Tick { site, run_id });
+        self.schedule_in(TICK_MS, SimEvent::Tick { site, run });
         if !ready && now_ms / CATCH_UP_INTERVAL_MS != now_ms.saturating_sub(TICK_MS) / CATCH_UP_INTERVAL_MS {
-            self.read(site, run_id, ReadPurpose::CatchUp);
+            self.read(site, run, ReadPurpose::CatchUp);
         }
         if self.sites[site].guard.is_none() {
             self.schedule_in(GUARD_RESTART_DELAY_MS, SimEvent::StartGuard { site });
@@ -149,19 +142,15 @@ impl World {
     }
 
     /// The view contains everything that was acknowledged before the start, so running VMs are adopted.
-    pub fn on_caught_up(&mut self, site: usize, run_id: u64, index: usize) {
+    pub fn on_caught_up(&mut self, site: usize, run: u64, index: usize) {
         let attempts = self.attempts;
         let fails = self.should_fail();
         let here = &mut self.sites[site];
-        let Some(server) = here
-            .server
-            .as_mut()
-            .filter(|server| server.run_id == run_id && !server.ready)
-        else {
+        let Some(server) = here.server.as_mut().filter(|server| server.run == run && !server.ready) else {
             return;
         };
         if server.applied < index {
-            return self.schedule_in(APPLIED_POLL_INTERVAL_MS, SimEvent::Ready { site, run_id, index });
+            return self.schedule_in(APPLIED_POLL_INTERVAL_MS, SimEvent::Ready { site, run, index });
         }
         server.ready = true;
         let mut fresh = attempts;

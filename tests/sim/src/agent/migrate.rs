@@ -15,7 +15,7 @@ impl World {
     pub(super) fn begin_receive(
         &mut self,
         site: usize,
-        run_id: u64,
+        run: u64,
         (vm, leased): (VmId, Option<Incarnation>),
         snapshot: &HostSnapshot,
     ) {
@@ -32,27 +32,27 @@ impl World {
         if let Some(entry) = self.entry(site, vm) {
             entry.receives = Some(migration.to.attempt);
         }
-        self.launch(site, run_id, vm, work);
+        self.launch(site, run, vm, work);
     }
 
-    pub(super) fn begin_send(&mut self, site: usize, run_id: u64, vm: VmId, snapshot: &HostSnapshot) {
+    pub(super) fn begin_send(&mut self, site: usize, run: u64, vm: VmId, snapshot: &HostSnapshot) {
         let Some(migration) = stored_migration(snapshot, vm) else {
             return;
         };
         let duration_ms = self.rng.in_range(TRANSFER_DURATION_MS);
         self.begin_work(
             site,
-            run_id,
+            run,
             vm,
             (MachineActivity::SendMigration, VmWork::Send(migration)),
             duration_ms,
         );
     }
 
-    pub(super) fn begin_resume_after_migration(
+    pub(super) fn begin_switchover(
         &mut self,
         site: usize,
-        run_id: u64,
+        run: u64,
         (vm, attempt): (VmId, AttemptId),
         is_destination: bool,
     ) {
@@ -62,7 +62,7 @@ impl World {
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         self.begin_work(
             site,
-            run_id,
+            run,
             vm,
             (MachineActivity::Cont, VmWork::ResumeAfterMigration { attempt }),
             duration_ms,

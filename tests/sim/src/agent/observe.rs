@@ -30,14 +30,14 @@ impl World {
             return;
         }
         server.next_reconcile_ms = Some(at_ms);
-        let run_id = server.run_id;
-        self.schedule_at(at_ms, SimEvent::Reconcile { site, run_id });
+        let run = server.run;
+        self.schedule_at(at_ms, SimEvent::Reconcile { site, run });
     }
 
-    pub fn run_reconcile(&mut self, site: usize, run_id: u64) {
+    pub fn run_reconcile(&mut self, site: usize, run: u64) {
         let now_ms = self.now_ms;
         let is_witness = self.sites[site].witness;
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if server.next_reconcile_ms != Some(now_ms) || !server.ready || is_witness {
@@ -49,7 +49,7 @@ impl World {
             .at(self.sites[site].server.as_ref().map_or(0, |server| server.applied))
             .view
             .clone();
-        self.step_keepers(site, run_id, &view);
+        self.step_keepers(site, run, &view);
         let host = self.sites[site].host;
         let placed = view
             .vms
@@ -72,7 +72,7 @@ impl World {
         }
         let here = self.host_snapshot(site, &view, locals);
         for action in reconcile(&here) {
-            self.execute_host_action(site, run_id, action, &here);
+            self.execute_host_action(site, run, action, &here);
         }
         self.kill_unknown(site, &view);
         self.forget_idle(site, &here);

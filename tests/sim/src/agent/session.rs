@@ -28,17 +28,17 @@ impl World {
     }
 
     /// The wait has ended, with a result or by a timeout.
-    pub fn on_session_timer(&mut self, site: usize, run_id: u64, number: u64) {
+    pub fn on_session_timer(&mut self, site: usize, run: u64, number: u64) {
         let is_retried = self.has_break(Break::HeartbeatRetried);
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         match server.contact.step {
             _ if server.contact.awaited_event != number => {}
             SessionStep::Send(heartbeat) if is_retried && !heartbeat.opens_session() => {
-                self.send_heartbeat(site, run_id, heartbeat)
+                self.send_heartbeat(site, run, heartbeat)
             }
-            _ => self.step_session(site, run_id, HostSession::next),
+            _ => self.step_session(site, run, HostSession::next),
         }
     }
 
@@ -47,19 +47,19 @@ impl World {
         if let Some(server) = &self.sites[site].server
             && matches!(server.contact.step, SessionStep::Wait { .. })
         {
-            let (run_id, number) = (server.run_id, server.contact.awaited_event);
-            self.schedule_in(1, SimEvent::SessionTimer { site, run_id, number });
+            let (run, number) = (server.run, server.contact.awaited_event);
+            self.schedule_in(1, SimEvent::SessionTimer { site, run, number });
         }
     }
 
     fn step_session(
         &mut self,
         site: usize,
-        run_id: u64,
+        run: u64,
         take: impl FnOnce(&mut HostSession, &SessionInput) -> SessionStep,
     ) {
         let now = self.session_inputs(site);
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let contact = &mut server.contact;
@@ -78,26 +78,26 @@ impl World {
         match step {
             SessionStep::Wait { until_ms, .. } => {
                 let in_ms = self.sites[site].clock.to_real_ms(until_ms.saturating_sub(now.now_ms));
-                self.set_session_timer(site, run_id, in_ms);
+                self.set_session_timer(site, run, in_ms);
             }
             SessionStep::Read => {
-                let number = self.set_session_timer(site, run_id, SESSION_READ_TIMEOUT_MS);
-                self.read(site, run_id, ReadPurpose::Session { number });
+                let number = self.set_session_timer(site, run, SESSION_READ_TIMEOUT_MS);
+                self.read(site, run, ReadPurpose::Session { number });
             }
-            SessionStep::Send(heartbeat) => self.send_heartbeat(site, run_id, heartbeat),
+            SessionStep::Send(heartbeat) => self.send_heartbeat(site, run, heartbeat),
         }
     }
 
-    fn set_session_timer(&mut self, site: usize, run_id: u64, in_ms: u64) -> u64 {
+    fn set_session_timer(&mut self, site: usize, run: u64, in_ms: u64) -> u64 {
         let number = self.store.next_id();
-        if let Some(server) = self.sites[site].server_for_run(run_id) {
+        if let Some(server) = self.sites[site].server_for_run(run) {
             server.contact.awaited_event = number;
         }
-        self.schedule_in(in_ms, SimEvent::SessionTimer { site, run_id, number });
+        self.schedule_in(in_ms, SimEvent::SessionTimer { site, run, number });
         number
     }
 
-    fn send_heartbeat(&mut self, site: usize, run_id: u64, heartbeat: NextHeartbeat) {
+    fn send_heartbeat(&mut self, site: usize, run: u64, heartbeat: NextHeartbeat) {
         let Some(change) = self.heartbeat_transaction(site, heartbeat) else {
             return;
         };
@@ -106,7 +106,7 @@ impl World {
             false => self.sites[site].clock.to_real_ms(heartbeat.timeout_ms),
         };
         let sent = SentHeartbeat {
-            number: self.set_session_timer(site, run_id, timeout_ms),
+            number: self.set_session_timer(site, run, timeout_ms),
             epoch: heartbeat.session.epoch,
             opens_session: heartbeat.opens_session(),
             at_ms: self.local_ms(site),
@@ -114,7 +114,7 @@ impl World {
         };
         let what = if sent.opens_session { "open" } else { "heartbeat" };
         let txn = SimTxn::new(change, TxnAuthor::Session(site), what);
-        self.propose(site, txn, ReplyTo::Heartbeat { run_id, sent });
+        self.propose(site, txn, ReplyTo::Heartbeat { run, sent });
     }
 
     fn heartbeat_transaction(&self, site: usize, mut heartbeat: NextHeartbeat) -> Option<Transaction> {
@@ -147,23 +147,23 @@ impl World {
         Some(change)
     }
 
-    pub fn on_heartbeat_result(&mut self, site: usize, run_id: u64, sent: SentHeartbeat, outcome: TxnOutcome) {
+    pub fn on_heartbeat_result(&mut self, site: usize, run: u64, sent: SentHeartbeat, outcome: TxnOutcome) {
         let local = self.local_ms(site);
         let (from_answer, late_counts) = (
             self.has_break(Break::DeadlineFromAnswer),
             self.has_break(Break::LateAnswerExtends),
         );
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let is_late = server.contact.awaited_event != sent.number;
         match outcome {
             TxnOutcome::Done(_) if is_late && !late_counts => return,
             TxnOutcome::Done(_) if is_late => {}
-            TxnOutcome::Done(revision) => self.step_session(site, run_id, |host, now| host.on_committed(revision, now)),
+            TxnOutcome::Done(revision) => self.step_session(site, run, |host, now| host.on_committed(revision, now)),
             _ if is_late => return,
-            TxnOutcome::Raced => return self.step_session(site, run_id, HostSession::on_conflict),
-            TxnOutcome::Unknown => return self.step_session(site, run_id, HostSession::next),
+            TxnOutcome::Raced => return self.step_session(site, run, HostSession::on_conflict),
+            TxnOutcome::Unknown => return self.step_session(site, run, HostSession::next),
         }
         if sent.opens_session {
             return;
@@ -178,7 +178,7 @@ impl World {
             epoch: sent.epoch,
             until_ms: from_ms + sent.lease_ms,
         });
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let contact = &mut server.contact;
@@ -190,11 +190,11 @@ impl World {
         self.schedule_reconcile(site, 2);
     }
 
-    pub fn on_session_read(&mut self, site: usize, run_id: u64, number: u64, index: usize) {
+    pub fn on_session_read(&mut self, site: usize, run: u64, number: u64, index: usize) {
         let found = self.stored_session(site, index);
-        let server = self.sites[site].server_for_run(run_id);
+        let server = self.sites[site].server_for_run(run);
         if server.is_some_and(|server| server.contact.awaited_event == number) {
-            self.step_session(site, run_id, |host, now| host.on_read(&found, now));
+            self.step_session(site, run, |host, now| host.on_read(&found, now));
         }
     }
 

@@ -9,7 +9,7 @@ use crate::world::{SimEvent, ThawRequest, World};
 
 impl World {
     /// QEMU has executed the QMP command `stop`.
-    pub fn on_qmp_stop(&mut self, site: usize, vm: VmId, run_id: u64, number: u64) {
+    pub fn on_qmp_stop(&mut self, site: usize, vm: VmId, run: u64, number: u64) {
         let skips = self.has_break(Break::NoQmpStop);
         let name = self.sites[site].name.clone();
         let mut is_new = false;
@@ -27,11 +27,11 @@ impl World {
             let vm_name = self.vm_name(vm);
             self.log_fact(|| format!("{vm_name} holds still on {name}"));
         }
-        self.finish_lease_action(site, run_id, vm, number);
+        self.finish_lease_action(site, run, vm, number);
     }
 
-    fn finish_lease_action(&mut self, site: usize, run_id: u64, vm: VmId, number: u64) {
-        if self.sites[site].server_for_run(run_id).is_none() {
+    fn finish_lease_action(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
+        if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         if let Some(entry) = self.entry(site, vm)
@@ -43,11 +43,11 @@ impl World {
         self.schedule_reconcile(site, 1);
     }
 
-    pub fn on_thaw_timeout(&mut self, site: usize, run_id: u64, vm: VmId, number: u64) {
-        self.finish_lease_action(site, run_id, vm, number);
+    pub fn on_thaw_timeout(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
+        self.finish_lease_action(site, run, vm, number);
     }
 
-    pub fn on_thaw_read(&mut self, site: usize, run_id: u64, (vm, number): (VmId, u64), index: usize) {
+    pub fn on_thaw_read(&mut self, site: usize, run: u64, (vm, number): (VmId, u64), index: usize) {
         let host = self.sites[site].host;
         let view = self.store.at(index).view.clone();
         let requested = self.entry(site, vm).and_then(|entry| entry.thawing);
@@ -62,14 +62,14 @@ impl World {
                 placement.host == host && placement.incarnation == incarnation
             });
         if is_ours {
-            self.send_thaw_request(site, run_id, vm, number);
+            self.send_thaw_request(site, run, vm, number);
         } else {
-            self.finish_lease_action(site, run_id, vm, number);
+            self.finish_lease_action(site, run, vm, number);
         }
     }
 
     /// The first proof holds; the guard checks the second. The request may be late, like every message.
-    pub fn send_thaw_request(&mut self, site: usize, run_id: u64, vm: VmId, number: u64) {
+    pub fn send_thaw_request(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
         let Some(entry) = self.entry(site, vm) else { return };
         let is_it = entry.lease_action.is_some_and(|(_, it)| it == number);
         let Some((_, epoch, attempt)) = entry.thawing.filter(|_| is_it) else {
@@ -86,7 +86,7 @@ impl World {
         }
         let request = ThawRequest {
             vm,
-            run_id,
+            run,
             number,
             epoch,
             attempt,
@@ -101,7 +101,7 @@ impl World {
         if is_same || self.has_break(Break::ClaimWithoutAttempt) {
             self.thaw_now(site, request.vm, request.epoch);
         }
-        self.finish_lease_action(site, request.run_id, request.vm, request.number);
+        self.finish_lease_action(site, request.run, request.vm, request.number);
     }
 
     fn thaw_now(&mut self, site: usize, vm: VmId, epoch: Epoch) {

@@ -22,8 +22,8 @@ impl World {
     }
 
     /// An action on a machine ends, unless a later one has replaced it.
-    pub fn finish_work(&mut self, site: usize, run_id: u64, vm: VmId, number: u64) {
-        if self.sites[site].server_for_run(run_id).is_none() {
+    pub fn finish_work(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
+        if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         let Some(entry) = self
@@ -35,15 +35,7 @@ impl World {
         let approval = entry.approval;
         if approval == StartApproval::Requested {
             let duration_ms = self.rng.in_range(self.setup.delays.launch);
-            return self.schedule_in(
-                duration_ms,
-                SimEvent::WorkDone {
-                    site,
-                    run_id,
-                    vm,
-                    number,
-                },
-            );
+            return self.schedule_in(duration_ms, SimEvent::WorkDone { site, run, vm, number });
         }
         let Some(work) = entry.work.take() else { return };
         if let VmWork::Operation { ordered, is_refused } = &work {

@@ -40,13 +40,13 @@ impl World {
             return;
         }
         server.next_control_ms = Some(at_ms);
-        let run_id = server.run_id;
-        self.schedule_at(at_ms, SimEvent::Control { site, run_id, term });
+        let run = server.run;
+        self.schedule_at(at_ms, SimEvent::Control { site, run, term });
     }
 
-    pub(super) fn begin_round(&mut self, site: usize, run_id: u64, term: u64) {
+    pub(super) fn begin_round(&mut self, site: usize, run: u64, term: u64) {
         let (now_ms, skips_read) = (self.now_ms, self.has_break(Break::FenceWithoutQuorum));
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let leads = server.leadership.is_some_and(|(leads, _)| leads == term);
@@ -58,24 +58,24 @@ impl World {
         server.control_due = false;
         server.pending_replies = usize::MAX;
         let (round, applied) = (server.round, server.applied);
-        self.schedule_in(ROUND_TIMEOUT_MS, SimEvent::EndRound { site, run_id, round });
+        self.schedule_in(ROUND_TIMEOUT_MS, SimEvent::EndRound { site, run, round });
         if skips_read {
             self.schedule_in(
                 1,
                 SimEvent::Plan {
                     site,
-                    run_id,
+                    run,
                     round,
                     index: applied,
                 },
             );
         } else {
-            self.read(site, run_id, ReadPurpose::Control { round });
+            self.read(site, run, ReadPurpose::Control { round });
         }
     }
 
-    pub(super) fn plan_when_applied(&mut self, site: usize, run_id: u64, round: u64, index: usize) {
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+    pub(super) fn plan_when_applied(&mut self, site: usize, run: u64, round: u64, index: usize) {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if server.round != round || !server.in_round || server.leadership.is_none() {
@@ -86,7 +86,7 @@ impl World {
                 APPLIED_POLL_INTERVAL_MS,
                 SimEvent::Plan {
                     site,
-                    run_id,
+                    run,
                     round,
                     index,
                 },
@@ -100,14 +100,14 @@ impl World {
         self.break_controller_view(&mut view);
         let actions = plan(&view, &heartbeat_ages, self.wall_ms(site));
         let count = actions.len();
-        if let Some(server) = self.sites[site].server_for_run(run_id) {
+        if let Some(server) = self.sites[site].server_for_run(run) {
             server.pending_replies = count;
         }
         for action in actions {
-            self.propose_control_action(site, run_id, round, action);
+            self.propose_control_action(site, run, round, action);
         }
         if count == 0 {
-            self.finish_round(site, run_id, round);
+            self.finish_round(site, run, round);
         }
     }
 
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    fn propose_control_action(&mut self, site: usize, run_id: u64, round: u64, action: ControlAction) {
+    fn propose_control_action(&mut self, site: usize, run: u64, round: u64, action: ControlAction) {
         let mut change = action.change;
         self.check_change(&change);
         match action.kind {
@@ -178,11 +178,11 @@ impl World {
             self.log_detail(|| format!("{name} decides: {kind}: {text}"));
         }
         let txn = SimTxn::new(change, TxnAuthor::Controller(site), action.kind.as_str());
-        self.propose(site, txn, ReplyTo::Control { run_id, round });
+        self.propose(site, txn, ReplyTo::Control { run, round });
     }
 
-    pub(super) fn on_control_result(&mut self, site: usize, run_id: u64, round: u64) {
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+    pub(super) fn on_control_result(&mut self, site: usize, run: u64, round: u64) {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if server.round != round || !server.in_round {
@@ -190,12 +190,12 @@ impl World {
         }
         server.pending_replies = server.pending_replies.saturating_sub(1);
         if server.pending_replies == 0 {
-            self.finish_round(site, run_id, round);
+            self.finish_round(site, run, round);
         }
     }
 
-    pub(super) fn finish_round(&mut self, site: usize, run_id: u64, round: u64) {
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+    pub(super) fn finish_round(&mut self, site: usize, run: u64, round: u64) {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if server.round != round || !server.in_round {

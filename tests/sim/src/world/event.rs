@@ -10,7 +10,7 @@ use crate::world::external::ExternalEvent;
 #[derive(Debug, Clone, Copy)]
 pub struct ThawRequest {
     pub vm: VmId,
-    pub run_id: u64,
+    pub run: u64,
     pub number: u64,
     pub epoch: Epoch,
     pub attempt: AttemptId,
@@ -20,7 +20,7 @@ pub struct ThawRequest {
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseRequest {
     pub vm: VmId,
-    pub run_id: u64,
+    pub run: u64,
     pub number: u64,
     pub attempt: AttemptId,
     pub leased: bool,
@@ -38,7 +38,7 @@ pub enum SimEvent {
     },
     Apply {
         site: usize,
-        run_id: u64,
+        run: u64,
         upto: usize,
     },
     ReadArrive(u64),
@@ -52,39 +52,39 @@ pub enum SimEvent {
     },
     Ready {
         site: usize,
-        run_id: u64,
+        run: u64,
         index: usize,
     },
     /// The session's wait has ended, with a result or by a timeout.
     SessionTimer {
         site: usize,
-        run_id: u64,
+        run: u64,
         number: u64,
     },
     Tick {
         site: usize,
-        run_id: u64,
+        run: u64,
     },
     Reconcile {
         site: usize,
-        run_id: u64,
+        run: u64,
     },
     WriteTimeout {
         site: usize,
-        run_id: u64,
+        run: u64,
         vm: VmId,
         number: u64,
     },
     WorkDone {
         site: usize,
-        run_id: u64,
+        run: u64,
         vm: VmId,
         number: u64,
     },
     Frozen {
         site: usize,
         vm: VmId,
-        run_id: u64,
+        run: u64,
         number: u64,
     },
     ThawRequest {
@@ -103,7 +103,7 @@ pub enum SimEvent {
     ThawTimeout {
         site: usize,
         vm: VmId,
-        run_id: u64,
+        run: u64,
         number: u64,
     },
     GuestIo {
@@ -118,33 +118,33 @@ pub enum SimEvent {
     },
     Control {
         site: usize,
-        run_id: u64,
+        run: u64,
         term: u64,
     },
     Plan {
         site: usize,
-        run_id: u64,
+        run: u64,
         round: u64,
         index: usize,
     },
     EndRound {
         site: usize,
-        run_id: u64,
+        run: u64,
         round: u64,
     },
     StartupRead {
         site: usize,
-        run_id: u64,
+        run: u64,
     },
     StartupReadResult {
         site: usize,
-        run_id: u64,
+        run: u64,
         index: usize,
         revision: u64,
     },
     PollUptimes {
         site: usize,
-        run_id: u64,
+        run: u64,
         term: u64,
     },
     UptimeRequest(UptimeQuery),
@@ -157,7 +157,7 @@ pub enum SimEvent {
     },
     GuardTick {
         site: usize,
-        run_id: u64,
+        run: u64,
     },
     GuardKills {
         site: usize,

@@ -13,11 +13,11 @@ impl World {
         if !self.sites[site].powered || self.sites[site].guard.is_some() || self.sites[site].guard_broken {
             return;
         }
-        let run_id = self.next_run_id();
+        let run = self.next_run_id();
         let here = &mut self.sites[site];
         let leased = here.qemus.iter().filter(|(_, qemu)| qemu.leased && qemu.is_alive());
         let guard = SimGuard {
-            run_id,
+            run,
             leased: leased.map(|(vm, _)| *vm).collect(),
             ..SimGuard::default()
         };
@@ -50,13 +50,13 @@ impl World {
             return;
         };
         guard.ticking = true;
-        let (run_id, clock) = (guard.run_id, here.clock);
+        let (run, clock) = (guard.run, here.clock);
         let late = self.rng.in_range(self.setup.delays.guard_late);
-        self.schedule_in(clock.to_real_ms(sleep_ms) + late, SimEvent::GuardTick { site, run_id });
+        self.schedule_in(clock.to_real_ms(sleep_ms) + late, SimEvent::GuardTick { site, run });
     }
 
-    pub(super) fn guard_tick(&mut self, site: usize, run_id: u64) {
-        let Some(guard) = self.sites[site].guard.as_mut().filter(|guard| guard.run_id == run_id) else {
+    pub(super) fn guard_tick(&mut self, site: usize, run: u64) {
+        let Some(guard) = self.sites[site].guard.as_mut().filter(|guard| guard.run == run) else {
             return;
         };
         guard.ticking = false;

@@ -122,7 +122,7 @@ impl SimQemu {
 
 #[derive(Debug, Clone, Default)]
 pub struct SimGuard {
-    pub run_id: u64,
+    pub run: u64,
     pub deadman: Deadman,
     /// The VMs that it controls by the lease.
     pub leased: BTreeSet<VmId>,
@@ -256,7 +256,7 @@ impl SimVmEntry {
 /// The process `plasmavmc-server`.
 #[derive(Debug, Clone)]
 pub struct SimServer {
-    pub run_id: u64,
+    pub run: u64,
     /// In real time.
     pub began_ms: u64,
     /// The revision since which it has received every commit, and when it learned that, by its own clock.
@@ -340,8 +340,8 @@ impl Site {
         self.powered && !self.paused && self.server.is_some()
     }
 
-    pub fn server_for_run(&mut self, run_id: u64) -> Option<&mut SimServer> {
-        self.server.as_mut().filter(|server| server.run_id == run_id)
+    pub fn server_for_run(&mut self, run: u64) -> Option<&mut SimServer> {
+        self.server.as_mut().filter(|server| server.run == run)
     }
 
     pub fn is_executing(&self, vm: VmId) -> bool {

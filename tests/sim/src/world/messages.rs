@@ -114,19 +114,19 @@ impl World {
         match proposal.reply {
             ReplyTo::Nobody => {}
             ReplyTo::Keeper { vm, number } => self.keeper_committed(site, vm, number, outcome),
-            ReplyTo::Heartbeat { run_id, sent } => self.on_heartbeat_result(site, run_id, sent, outcome),
-            ReplyTo::Write { run_id, vm, number } => self.on_write_result(site, run_id, (vm, number), outcome),
-            ReplyTo::StopGate { run_id, vm, number } => self.on_stop_gate_result(site, run_id, (vm, number), outcome),
-            ReplyTo::Control { run_id, round } => self.on_control_result(site, run_id, round),
+            ReplyTo::Heartbeat { run, sent } => self.on_heartbeat_result(site, run, sent, outcome),
+            ReplyTo::Write { run, vm, number } => self.on_write_result(site, run, (vm, number), outcome),
+            ReplyTo::StopGate { run, vm, number } => self.on_stop_gate_result(site, run, (vm, number), outcome),
+            ReplyTo::Control { run, round } => self.on_control_result(site, run, round),
         }
     }
 
     /// Sends a linearizable read.
-    pub fn read(&mut self, site: usize, run_id: u64, purpose: ReadPurpose) -> u64 {
+    pub fn read(&mut self, site: usize, run: u64, purpose: ReadPurpose) -> u64 {
         let id = self.store.next_id();
         let read = PendingRead {
             requester: site,
-            run_id,
+            run,
             purpose,
             accepted_by: None,
             issued_ms: self.now_ms,
@@ -191,24 +191,24 @@ impl World {
         let Some(read) = self.store.reads.remove(&id) else {
             return;
         };
-        let (site, run_id) = (read.requester, read.run_id);
+        let (site, run) = (read.requester, read.run);
         if self.sites[site].paused {
             self.store.reads.insert(id, read);
             return self.schedule_in(RETRY_INTERVAL_MS, SimEvent::ReadResult { read: id, index });
         }
-        if self.sites[site].server_for_run(run_id).is_none() {
+        if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         match read.purpose {
-            ReadPurpose::CatchUp => self.on_caught_up(site, run_id, index),
-            ReadPurpose::Session { number } => self.on_session_read(site, run_id, number, index),
-            ReadPurpose::Thaw { vm, number } => self.on_thaw_read(site, run_id, (vm, number), index),
+            ReadPurpose::CatchUp => self.on_caught_up(site, run, index),
+            ReadPurpose::Session { number } => self.on_session_read(site, run, number, index),
+            ReadPurpose::Thaw { vm, number } => self.on_thaw_read(site, run, (vm, number), index),
             ReadPurpose::Control { round } => {
                 let issued = self.sites[site].clock.at(read.issued_ms);
-                if let Some(server) = self.sites[site].server_for_run(run_id) {
+                if let Some(server) = self.sites[site].server_for_run(run) {
                     server.quorum_ms = Some(issued);
                 }
-                self.plan_when_applied(site, run_id, round, index);
+                self.plan_when_applied(site, run, round, index);
             }
         }
     }

@@ -116,14 +116,14 @@ impl World {
         self.resolve_old_proposals(member, term);
         let heartbeat_times = self.foreign_heartbeat_times(member);
         if let Some(server) = &mut self.sites[member].server {
-            let (site, run_id) = (member, server.run_id);
+            let (site, run) = (member, server.run);
             server.uptimes = Default::default();
             server.leadership = Some((term, local));
             server.in_round = false;
             if let Some(heartbeat_times) = heartbeat_times {
                 server.last_heartbeat_ms = heartbeat_times;
             }
-            self.schedule_in(1, SimEvent::PollUptimes { site, run_id, term });
+            self.schedule_in(1, SimEvent::PollUptimes { site, run, term });
         }
         self.schedule_control(member);
     }
@@ -204,7 +204,7 @@ impl World {
             return;
         }
         server.apply_until = upto;
-        let run_id = server.run_id;
+        let run = server.run;
         let late = if member == leader { 0 } else { self.rng.in_range(net) };
         let mut in_ms = late + self.rng.in_range(apply) + self.sites[member].lag_ms;
         if member != leader && self.rng.percent(self.setup.delays.late_percent) {
@@ -214,18 +214,18 @@ impl World {
             in_ms,
             SimEvent::Apply {
                 site: member,
-                run_id,
+                run,
                 upto,
             },
         );
     }
 
     /// A member applies the commits that it received, and records whose heartbeats it heard.
-    pub(super) fn apply(&mut self, site: usize, run_id: u64, upto: usize) {
+    pub(super) fn apply(&mut self, site: usize, run: u64, upto: usize) {
         let local = self.local_ms(site);
         let gap_ms = plasmavmc_core::failover::liveness::max_commit_gap_ms(&self.timings(site));
         let store = &self.store;
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if upto <= server.applied {

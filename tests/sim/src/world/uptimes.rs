@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT_MS: u64 = 700;
 #[derive(Debug, Clone, Copy)]
 pub struct UptimeQuery {
     pub from: usize,
-    pub run_id: u64,
+    pub run: u64,
     pub to: usize,
     /// By the clock of the sender.
     pub sent_ms: u64,
@@ -34,14 +34,14 @@ impl World {
     }
 
     /// Sends linearizable reads until one is answered.
-    pub(super) fn send_startup_read(&mut self, site: usize, run_id: u64) {
+    pub(super) fn send_startup_read(&mut self, site: usize, run: u64) {
         if self.sites[site]
-            .server_for_run(run_id)
+            .server_for_run(run)
             .is_none_or(|server| server.listening_since.is_some())
         {
             return;
         }
-        self.schedule_in(RETRY_INTERVAL_MS, SimEvent::StartupRead { site, run_id });
+        self.schedule_in(RETRY_INTERVAL_MS, SimEvent::StartupRead { site, run });
         let mut index = self.store.last();
         if self.has_break(Break::ReplayCounts) {
             index = self.sites[site].applied;
@@ -60,16 +60,16 @@ impl World {
             duration_ms,
             SimEvent::StartupReadResult {
                 site,
-                run_id,
+                run,
                 index,
                 revision,
             },
         );
     }
 
-    pub(super) fn on_startup_read(&mut self, site: usize, run_id: u64, index: usize, revision: u64) {
+    pub(super) fn on_startup_read(&mut self, site: usize, run: u64, index: usize, revision: u64) {
         let local = self.local_ms(site);
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if server.applied >= index {
@@ -80,7 +80,7 @@ impl World {
             APPLIED_POLL_INTERVAL_MS,
             SimEvent::StartupReadResult {
                 site,
-                run_id,
+                run,
                 index,
                 revision,
             },
@@ -88,9 +88,9 @@ impl World {
     }
 
     /// The leader asks all others, once per heartbeat, as long as the answers could change a decision.
-    pub(super) fn poll_uptimes(&mut self, site: usize, run_id: u64, term: u64) {
+    pub(super) fn poll_uptimes(&mut self, site: usize, run: u64, term: u64) {
         let sent_ms = self.local_ms(site);
-        let Some(server) = self.sites[site].server_for_run(run_id) else {
+        let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         if server.leadership.is_none_or(|(leads, _)| leads != term) {
@@ -99,7 +99,7 @@ impl World {
         }
         let (own, applied) = (server.listening_since.map(|(revision, _)| revision), server.applied);
         let heartbeat_ms = self.sites[site].clock.to_real_ms(self.setup.timings.heartbeat_ms);
-        self.schedule_in(heartbeat_ms, SimEvent::PollUptimes { site, run_id, term });
+        self.schedule_in(heartbeat_ms, SimEvent::PollUptimes { site, run, term });
         if !needs_reports(&self.store.at(applied).view, own) {
             return;
         }
@@ -109,7 +109,7 @@ impl World {
             }
             let query = UptimeQuery {
                 from: site,
-                run_id,
+                run,
                 to,
                 sent_ms,
             };
@@ -132,15 +132,10 @@ impl World {
     }
 
     pub(super) fn on_uptime_response(&mut self, query: UptimeQuery, revision: u64) {
-        let UptimeQuery {
-            from,
-            run_id,
-            to,
-            sent_ms,
-        } = query;
+        let UptimeQuery { from, run, to, sent_ms } = query;
         let (local, host) = (self.local_ms(from), self.sites[to].host);
         let timeout_ms = RESPONSE_TIMEOUT_MS.min(self.setup.timings.heartbeat_ms);
-        if let Some(server) = self.sites[from].server_for_run(run_id)
+        if let Some(server) = self.sites[from].server_for_run(run)
             && server.leadership.is_some()
             && local.saturating_sub(sent_ms) <= timeout_ms
         {
