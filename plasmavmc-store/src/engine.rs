@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 use crate::change::{Store, StoreError};
 use crate::clock::wall_ms;
-use crate::{failpoint, task};
+use crate::{WriteError, failpoint, task};
 
 /// The interval between progress writes, and between retries while the store is unavailable.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
@@ -257,15 +257,24 @@ impl RunningOperation {
             .await;
     }
 
-    /// Waits until the store takes a write. The wait ends with the host's session, or with the operation's deadline.
+    /// Waits until the store takes a write. The wait ends with the host's session, or with the operation's deadline. A
+    /// write that is too large fails the operation.
     async fn persist(&self, decide: &(dyn Fn(&ClusterView) -> Option<Transaction> + Sync)) {
-        while let Err(error) = self
-            .engine
-            .store
-            .change::<_, StoreError>(|view, _| Ok((decide(view), ())))
-            .await
-        {
-            tracing::debug!(operation = %self.id, %error, "the operation is waiting for the store");
+        let mut failure: Option<OperationResult> = None;
+        loop {
+            let write = |view: &ClusterView| match &failure {
+                None => decide(view),
+                Some(failure) => Some(operations::finish(view, self.stored(view).ok()?, failure, wall_ms())),
+            };
+            match self.engine.store.change(|view, _| Ok((write(view), ()))).await {
+                Ok(()) => return,
+                Err(StoreError::Write(WriteError::Kv(error))) if error.is_too_large() => {
+                    failure = Some(Err(
+                        Code::Internal.error("INTERNAL", format!("cannot store the operation: {error}"))
+                    ));
+                }
+                Err(error) => tracing::debug!(operation = %self.id, %error, "the operation is waiting for the store"),
+            }
             sleep(WRITE_INTERVAL).await;
         }
     }

@@ -198,3 +198,23 @@ async fn only_an_admin_cancels_an_upgrade() {
         assert_eq!(operations::cancel(&backend, &id.to_string()).await.is_ok(), may);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_operation_fails_if_its_record_gets_too_large() {
+    let cluster = Played::of_hosts(1).await;
+    let backend = &cluster.backend;
+    let environment = plasmavmc_types::ShortName::new("lab").unwrap();
+    let task = plasmavmc_types::Task::ApplyEnvironment { environment };
+    let begin = backend
+        .engine
+        .begin::<crate::ApiError>(|view, id| backend.admit(view, id, task.clone(), backend.host));
+    let running = begin.await.unwrap();
+    let work = async {
+        running.update(|operation| operation.step = "x".repeat(8 << 20)).await;
+        std::future::pending().await
+    };
+    let result = tokio::time::timeout(Duration::from_secs(30), running.run(work))
+        .await
+        .unwrap();
+    assert!(result.unwrap_err().message.contains("too large"));
+}
