@@ -253,11 +253,8 @@ async fn warn_about_replicas(context: &Context, host: &str) -> Result<(), Failur
 
 /// Names the snapshots of which a drained host keeps the only copy.
 async fn warn_about_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
-    let has_copy = |vm: &Vm| {
-        vm.replication
-            .as_ref()
-            .is_some_and(|it| it.in_sync.iter().any(|other| other == host))
-    };
+    // Right after a migration, the replica on the drained host is not in sync.
+    let has_copy = |vm: &Vm| vm.replication.is_some();
     for vm in vms_on(context, "").await?.into_iter().filter(has_copy) {
         for snapshot in snapshots::fetch_all(context, &vm.name).await? {
             if snapshot.hosts == [host] {

@@ -14,7 +14,7 @@ struct FieldSource {
 const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [
     ("`--nic network=private`", "`nics: {net0: {named: private}}`"),
     (
-        "'plasmavmc network create' makes one",
+        "Create the network first",
         "Declare it under `networks:`, or create it with 'plasmavmc network create'",
     ),
 ];
@@ -125,8 +125,8 @@ mod tests {
             ),
             (
                 "vms[0].nics[0].network",
-                "names network 'x', which is not there. 'plasmavmc network create' makes one",
-                "vms.db.nics.net0.named names network 'x', which is not there. Declare it under \
+                "refers to network 'x', which does not exist. Create the network first",
+                "vms.db.nics.net0.named refers to network 'x', which does not exist. Declare it under \
                  `networks:`, or create it with 'plasmavmc network create'",
             ),
             (

@@ -115,7 +115,13 @@ impl VmUpload {
 fn with_advice(status: &Status) -> Failure {
     let advice = "--network private works on every host, and 'plasmavmc network list' shows the others";
     match Failure::refused(ACTION, status) {
-        failure if status.message().contains("has no network") => failure.reworded(|text| format!("{text}. {advice}")),
+        failure
+            if ["has no network", "refers to network"]
+                .iter()
+                .any(|text| status.message().contains(text)) =>
+        {
+            failure.reworded(|text| format!("{text}. {advice}"))
+        }
         failure => failure,
     }
 }
