@@ -113,7 +113,8 @@ done
 mkdir linked; cp shop.ovf linked; ln -s ../shop-disk1.vmdk linked; refuses 'not a regular file' plasmavmc import file linked/shop.ovf
 qemu-img create -q -f qcow2 -b $LAB/disk.raw -F raw thief.qcow2; refuses 'depends on the file' plasmavmc import file thief.qcow2
 mkdir far; printf '# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType="vmfs"\nRW 8 VMFS "%s"\n' $LAB/disk.raw >far/shop-disk1.vmdk
-refuses 'depends on the file' plasmavmc import file far/shop-disk1.vmdk
+# With Landlock, qemu-img cannot even open the other file.
+refuses 'depends on the file|disk.raw.*Permission denied' plasmavmc import file far/shop-disk1.vmdk
 tar cf thief.ova shop.ovf -C far shop-disk1.vmdk; refuses 'not a VMDK' plasmavmc import file thief.ova
 qemu-nbd --fork --pid-file $LAB/pid --socket $LAB/nbd -f raw disk.raw; trap 'kill $(<pid) 2>/dev/null || true' EXIT
 refuses 'in use' plasmavmc import file disk.raw --memory 128M; kill $(<pid); soon test ! -e nbd

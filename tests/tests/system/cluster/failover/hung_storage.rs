@@ -101,6 +101,8 @@ mod slow {
                 for number in 0..8 {
                     let mut request = bare(&format!("late{number}"));
                     request.wait = false;
+                    // The server starts qemu-img for it. QEMU itself is started by the guard.
+                    request.disks = vec![plasmavmc_tests::lab::cluster::pool_disk("default", &request.name)];
                     request.affinity = Some(Affinity {
                         hosts: vec![cluster.name(leads)],
                         ..Affinity::default()
