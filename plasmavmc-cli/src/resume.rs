@@ -10,6 +10,7 @@ use crate::failure::Failure;
 
 /// How long to look for a server that can continue the stream.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// What to do after a message.
@@ -51,15 +52,18 @@ pub async fn follow_resumable<Q: StreamingCall>(
             }
             Err(failure) => return Err(failure),
         };
+        let opened = Instant::now();
         loop {
-            match stream.message().await {
-                Ok(Some(item)) => {
-                    last_contact = Instant::now();
-                    match on_item(item)? {
-                        StreamControl::Continue(revision) => from = from.max(revision),
-                        StreamControl::Stop => return Ok(StreamEnd::Stopped),
-                    }
-                }
+            let message = stream.message().await;
+            // A quiet stream is still contact. One that fails right away is not.
+            if message.is_ok() || opened.elapsed() > STABLE_AFTER {
+                last_contact = Instant::now();
+            }
+            match message {
+                Ok(Some(item)) => match on_item(item)? {
+                    StreamControl::Continue(revision) => from = from.max(revision),
+                    StreamControl::Stop => return Ok(StreamEnd::Stopped),
+                },
                 Ok(None) => return Ok(StreamEnd::Closed),
                 Err(status) if status.code() == Code::OutOfRange => return Ok(StreamEnd::Compacted),
                 Err(status) if is_retryable(&status) && last_contact.elapsed() < RECONNECT_TIMEOUT => break,
