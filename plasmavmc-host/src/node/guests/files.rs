@@ -8,6 +8,7 @@ use plasmavmc_api::connect::{QUEUE_DEPTH, WRITE_TIMEOUT};
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::guests::ResponseStream;
 use plasmavmc_api::permits::ClientPermit;
+use plasmavmc_core::code::Code;
 use plasmavmc_kvm::guests::{GuestFileError, GuestFileInfo, GuestFileWriter, stat};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::OpenFile;
@@ -79,7 +80,9 @@ pub async fn read(
     let found = stat(machine.agent(), &path).await;
     let found = found.map_err(|error| to_api_error(&machine, &error))?;
     check_size(&path, found.bytes)?;
-    let (sender, output) = mpsc::channel(QUEUE_DEPTH);
+    // The error has a slot of its own: without it, the client would take a partial file for the whole.
+    let (sender, output) = mpsc::channel(QUEUE_DEPTH + 1);
+    let error_slot = sender.clone().try_reserve_owned().expect("the queue is empty");
     let stop = local.backend.stop.clone();
     task::spawn(async move {
         let _permit = permit;
@@ -88,8 +91,7 @@ pub async fn read(
             sent = send(&machine, &path, found, &sender) => sent,
         };
         if let Err(error) = sent {
-            // A client that has disconnected needs no reason.
-            let _ = timeout(CHUNK_TIMEOUT, sender.send(Err(error.into()))).await;
+            error_slot.send(Err(error.into()));
         }
     });
     Ok(ReceiverStream::new(output).boxed())
@@ -121,7 +123,8 @@ async fn send(
         if !is_end || message.mode > 0 {
             let sent = timeout(WRITE_TIMEOUT, sender.send(Ok(std::mem::take(&mut message)))).await;
             if !matches!(sent, Ok(Ok(()))) {
-                return Ok(());
+                let message = format!("timed out waiting for the client to read {path}: copy it again");
+                return Err(Code::DeadlineExceeded.error("CLIENT_TIMEOUT", message).into());
             }
         }
         if is_end {
