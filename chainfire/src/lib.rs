@@ -14,7 +14,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod backup;
 pub mod claim;
 mod codec;
 mod disk;

@@ -22,7 +22,6 @@ use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint};
 
 /// The time until the kernel sends the first keepalive probe to a silent peer, and between probes.
@@ -218,11 +217,6 @@ pub fn connect(address: &str, options: &ConnectOptions) -> Result<Channel, Addre
 
 type ClientTlsStream = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
-/// Connects to a server and performs the TLS handshake.
-pub async fn connect_tls(address: Address, tls: Arc<ClientConfig>) -> io::Result<ClientTlsStream> {
-    open_tls(address, false, tls).await
-}
-
 async fn open_tls(address: Address, as_member: bool, tls: Arc<ClientConfig>) -> io::Result<ClientTlsStream> {
     let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
     let stream = open_tcp(&address, as_member).await?;
@@ -386,31 +380,8 @@ pub enum BindError {
     Bind { address: Address, source: io::Error },
 }
 
-/// A socket that accepts connections.
-#[derive(Debug)]
-pub struct Listener {
-    inner: TcpListener,
-}
-
-impl Listener {
-    /// The local address, with the assigned port if port 0 was requested.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.inner.local_addr()
-    }
-
-    /// Converts the listener to a stream of connections for a gRPC server.
-    pub fn into_incoming(self) -> TcpIncoming {
-        TcpIncoming::from(self.inner).with_nodelay(Some(true))
-    }
-
-    /// The underlying listener, for callers that count or filter connections.
-    pub fn into_inner(self) -> TcpListener {
-        self.inner
-    }
-}
-
 /// Listens on an address. If a name has several addresses, uses the first one that is available.
-pub async fn bind(address: &str) -> Result<Listener, BindError> {
+pub async fn bind(address: &str) -> Result<TcpListener, BindError> {
     let address: Address = address.parse()?;
     let found = tokio::net::lookup_host((address.host(), address.port())).await;
     let found: Vec<SocketAddr> = match found.map(Iterator::collect) {
@@ -420,7 +391,7 @@ pub async fn bind(address: &str) -> Result<Listener, BindError> {
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "no addresses found for the hostname");
     for candidate in found {
         match TcpListener::bind(candidate).await {
-            Ok(inner) => return Ok(Listener { inner }),
+            Ok(listener) => return Ok(listener),
             Err(error) => failure = error,
         }
     }

@@ -87,12 +87,7 @@ pub async fn add(member: &Member, request: &proto::MemberAddRequest) -> Result<M
             // The same machine repeats its request and has not used this id yet.
             return Ok(MemberAssignment { id, replaces });
         }
-        await_change(
-            member
-                .raft()
-                .change_membership(ChangeMembers::RemoveNodes([id].into()), true),
-        )
-        .await?;
+        change_members(member, ChangeMembers::RemoveNodes([id].into()), true).await?;
     }
     let id = allocate_id(member).await?;
     let peer = Peer {
@@ -141,12 +136,7 @@ pub async fn promote(member: &Member, id: MemberId) -> Result<(), MembershipErro
     check_caught_up(member, id)?;
     let voters = changed_voters(&voters(&membership), Some(id), None);
     check_quorum(member, &voters, &format!("promoting member {id}")).await?;
-    await_change(
-        member
-            .raft()
-            .change_membership(ChangeMembers::AddVoterIds([id].into()), true),
-    )
-    .await
+    change_members(member, ChangeMembers::AddVoterIds([id].into()), true).await
 }
 
 /// Removes a member.
@@ -155,24 +145,14 @@ pub async fn remove(member: &Member, id: MemberId) -> Result<(), MembershipError
     check_exists(&membership, id)?;
     let before = voters(&membership);
     if !before.contains(&id) {
-        return await_change(
-            member
-                .raft()
-                .change_membership(ChangeMembers::RemoveNodes([id].into()), true),
-        )
-        .await;
+        return change_members(member, ChangeMembers::RemoveNodes([id].into()), true).await;
     }
     if before.len() == 1 {
         return Err(MembershipError::LastVoter { id });
     }
     let after = changed_voters(&before, None, Some(id));
     check_quorum(member, &after, &format!("removing member {id}")).await?;
-    await_change(
-        member
-            .raft()
-            .change_membership(ChangeMembers::RemoveVoters([id].into()), false),
-    )
-    .await
+    change_members(member, ChangeMembers::RemoveVoters([id].into()), false).await
 }
 
 /// Changes the address of a member that has started with another one.
@@ -201,7 +181,7 @@ pub async fn change_address(member: &Member, request: &proto::MemberMoveRequest)
     }
     let name = before.name.clone();
     let nodes = [(id, Peer { name, address })].into();
-    await_change(member.raft().change_membership(ChangeMembers::SetNodes(nodes), true)).await
+    change_members(member, ChangeMembers::SetNodes(nodes), true).await
 }
 
 /// Replaces a dead voter by a learner, in one change.
@@ -216,7 +196,7 @@ pub async fn replace(member: &Member, dead: MemberId, learner: MemberId) -> Resu
     let after = changed_voters(&before, Some(learner), Some(dead));
     check_quorum(member, &after, &format!("replacing member {dead} with {learner}")).await?;
     let change = ChangeMembers::ReplaceAllVoters(after);
-    await_change(member.raft().change_membership(change, false)).await
+    change_members(member, change, false).await
 }
 
 /// Rejects a feature level unless every member reports that it supports it.
@@ -321,6 +301,15 @@ async fn is_reachable_at(member: &Member, id: MemberId, address: Option<&str>) -
     };
     let deadline = Instant::now() + PROBE_TIMEOUT;
     member.peers().pre_vote(id, address, probe, deadline).await.is_ok()
+}
+
+/// With `retain`, a voter that the change removes stays a learner.
+async fn change_members(
+    member: &Member,
+    change: ChangeMembers<MemberId, Peer>,
+    retain: bool,
+) -> Result<(), MembershipError> {
+    await_change(member.raft().change_membership(change, retain)).await
 }
 
 async fn await_change<T>(

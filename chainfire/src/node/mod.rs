@@ -21,7 +21,6 @@ mod join;
 mod member;
 pub mod membership;
 mod recover;
-mod restore;
 mod store;
 mod supervisor;
 
@@ -43,7 +42,6 @@ pub use directory::DirectoryError;
 pub use identity::MemberIdentity;
 pub use member::Member;
 pub use recover::{ClusterRecovery, FormerMember, RecoverError, resume_recovery};
-pub use restore::{PreparedRestore, restore_directory};
 pub use store::RaftKv;
 pub use supervisor::StartError;
 

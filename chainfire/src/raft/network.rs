@@ -72,10 +72,6 @@ impl PeerPool {
         }
     }
 
-    pub fn cluster_id(&self) -> &str {
-        &self.cluster_id
-    }
-
     /// A connection to an address, for calls to any service.
     pub fn channel(&self, address: &str) -> Result<Channel, Status> {
         let mut connections = self.connections.lock();

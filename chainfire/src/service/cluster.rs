@@ -30,10 +30,6 @@ impl ClusterService {
     pub fn new(node: Node) -> Self {
         Self { node }
     }
-
-    fn member(&self) -> Result<std::sync::Arc<Member>, Status> {
-        self.node.member().map_err(|error| wire::status_from_error(&error))
-    }
 }
 
 /// Where a call is handled: by this member or by the leader.
@@ -59,22 +55,24 @@ fn route<T>(member: &Member, request: Request<T>) -> Result<LeaderRoute<T>, Stat
     Ok(LeaderRoute::Forward(Box::new(client), forwarded))
 }
 
-fn to_status(error: MembershipError) -> Status {
-    let code = match &error {
-        MembershipError::Kv(error) => return wire::status_from_error(error),
-        MembershipError::Unknown { .. } => Code::NotFound,
-        MembershipError::BadAddress { .. } => Code::InvalidArgument,
-        MembershipError::AlreadyVoter { .. } | MembershipError::AddressTaken { .. } => Code::AlreadyExists,
-        MembershipError::InProgress => Code::Aborted,
-        MembershipError::Behind { .. }
-        | MembershipError::NoQuorum { .. }
-        | MembershipError::LastVoter { .. }
-        | MembershipError::OldAddressActive { .. }
-        | MembershipError::Unreachable { .. }
-        | MembershipError::TooOld { .. }
-        | MembershipError::ClusterMismatch { .. } => Code::FailedPrecondition,
-    };
-    Status::new(code, error.to_string())
+impl From<MembershipError> for Status {
+    fn from(error: MembershipError) -> Self {
+        let code = match &error {
+            MembershipError::Kv(error) => return wire::status_from_error(error),
+            MembershipError::Unknown { .. } => Code::NotFound,
+            MembershipError::BadAddress { .. } => Code::InvalidArgument,
+            MembershipError::AlreadyVoter { .. } | MembershipError::AddressTaken { .. } => Code::AlreadyExists,
+            MembershipError::InProgress => Code::Aborted,
+            MembershipError::Behind { .. }
+            | MembershipError::NoQuorum { .. }
+            | MembershipError::LastVoter { .. }
+            | MembershipError::OldAddressActive { .. }
+            | MembershipError::Unreachable { .. }
+            | MembershipError::TooOld { .. }
+            | MembershipError::ClusterMismatch { .. } => Code::FailedPrecondition,
+        };
+        Status::new(code, error.to_string())
+    }
 }
 
 fn members_to_proto(membership: &Membership) -> Vec<proto::Member> {
@@ -189,7 +187,7 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         _: Request<proto::MemberListRequest>,
     ) -> Result<Response<proto::MemberListResponse>, Status> {
-        let members = members_to_proto(&self.member()?.membership());
+        let members = members_to_proto(&self.node.member()?.membership());
         Ok(Response::new(proto::MemberListResponse { members }))
     }
 
@@ -197,12 +195,12 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<proto::MemberAddRequest>,
     ) -> Result<Response<proto::MemberAddResponse>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         let request = match route(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_add(request).await,
         };
-        let assignment = membership::add(&member, &request).await.map_err(to_status)?;
+        let assignment = membership::add(&member, &request).await?;
         Ok(Response::new(proto::MemberAddResponse {
             cluster_id: member.cluster_id().to_owned(),
             member_id: assignment.id,
@@ -215,14 +213,12 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<proto::MemberPromoteRequest>,
     ) -> Result<Response<proto::MemberPromoteResponse>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         let request = match route(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_promote(request).await,
         };
-        membership::promote(&member, request.member_id)
-            .await
-            .map_err(to_status)?;
+        membership::promote(&member, request.member_id).await?;
         Ok(Response::new(proto::MemberPromoteResponse {
             members: members_to_proto(&member.membership()),
         }))
@@ -232,14 +228,12 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<proto::MemberRemoveRequest>,
     ) -> Result<Response<proto::MemberRemoveResponse>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         let request = match route(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_remove(request).await,
         };
-        membership::remove(&member, request.member_id)
-            .await
-            .map_err(to_status)?;
+        membership::remove(&member, request.member_id).await?;
         Ok(Response::new(proto::MemberRemoveResponse {
             members: members_to_proto(&member.membership()),
         }))
@@ -249,14 +243,12 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<proto::MemberReplaceRequest>,
     ) -> Result<Response<proto::MemberReplaceResponse>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         let request = match route(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_replace(request).await,
         };
-        membership::replace(&member, request.dead_id, request.learner_id)
-            .await
-            .map_err(to_status)?;
+        membership::replace(&member, request.dead_id, request.learner_id).await?;
         Ok(Response::new(proto::MemberReplaceResponse {
             members: members_to_proto(&member.membership()),
         }))
@@ -266,12 +258,12 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<proto::MemberMoveRequest>,
     ) -> Result<Response<proto::MemberMoveResponse>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         let request = match route(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_move(request).await,
         };
-        membership::change_address(&member, &request).await.map_err(to_status)?;
+        membership::change_address(&member, &request).await?;
         Ok(Response::new(proto::MemberMoveResponse {}))
     }
 
@@ -279,7 +271,7 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         request: Request<proto::SetFeatureLevelRequest>,
     ) -> Result<Response<proto::SetFeatureLevelResponse>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         let request = match route(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.set_feature_level(request).await,
@@ -289,9 +281,7 @@ impl cluster_server::Cluster for ClusterService {
                 "the leader supports feature levels up to {FEATURE_LEVEL}: upgrade every member first"
             )));
         }
-        membership::check_feature_level(&member, request.level)
-            .await
-            .map_err(to_status)?;
+        membership::check_feature_level(&member, request.level).await?;
         let command = proto::command::Command::SetLevel(proto::SetLevel { level: request.level });
         match member.proposals().submit_one(command).await {
             Ok(CommandResult::FeatureLevel(level)) => Ok(Response::new(proto::SetFeatureLevelResponse { level })),
@@ -307,30 +297,21 @@ impl cluster_server::Cluster for ClusterService {
         &self,
         _: Request<proto::TriggerSnapshotRequest>,
     ) -> Result<Response<proto::TriggerSnapshotResponse>, Status> {
-        let member = self.member()?;
-        let snapshot_index = member
-            .take_snapshot()
-            .await
-            .map_err(|error| wire::status_from_error(&error))?;
+        let member = self.node.member()?;
+        let snapshot_index = member.take_snapshot().await?;
         Ok(Response::new(proto::TriggerSnapshotResponse { snapshot_index }))
     }
 
     async fn backup(&self, _: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
-        let member = self.member()?;
+        let member = self.node.member()?;
         // The backup must contain everything that was acknowledged before this call.
-        member
-            .reads()
-            .linearize()
-            .await
-            .map_err(|error| wire::status_from_error(&error))?;
+        member.reads().linearize().await?;
         let (state, snapshots) = (member.state().clone(), member.snapshots().clone());
         let file = tokio::task::spawn_blocking(move || snapshots.create_unlinked(&state))
             .await
             .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| {
-                wire::status_from_error(&KvError::Unavailable {
-                    reason: error.to_string(),
-                })
+            .map_err(|error| KvError::Unavailable {
+                reason: error.to_string(),
             })?;
         Ok(Response::new(
             chunks(file).map(|data| Ok(proto::BackupChunk { data })).boxed(),

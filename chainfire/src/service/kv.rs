@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::kv::{Consistency, Key, Kv, KvError, Op, RangeQuery, Txn};
 use crate::proto;
 use crate::proto::kv_server::KvServer;
-use crate::wire::{MAX_REQUEST_BYTES, status_from_error};
+use crate::wire::MAX_REQUEST_BYTES;
 
 /// The service `chainfire.Kv`. Clones share the store.
 #[derive(Debug, Clone)]
@@ -39,33 +39,29 @@ impl KvService {
     }
 }
 
-fn to_status(error: KvError) -> Status {
-    status_from_error(&error)
-}
-
 #[tonic::async_trait]
 impl proto::kv_server::Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
         let (key, consistency): (Key, Consistency) = request.into_inner().into();
-        let answer = self.kv.get(key, consistency).await.map_err(to_status)?;
+        let answer = self.kv.get(key, consistency).await?;
         Ok(Response::new(answer.into()))
     }
 
     async fn range(&self, request: Request<proto::RangeRequest>) -> Result<Response<proto::RangeResponse>, Status> {
         let query = RangeQuery::from(request.into_inner());
-        let answer = self.kv.range(query).await.map_err(to_status)?;
+        let answer = self.kv.range(query).await?;
         Ok(Response::new(answer.into()))
     }
 
     async fn put(&self, request: Request<proto::PutRequest>) -> Result<Response<proto::PutResponse>, Status> {
         let request = request.into_inner();
-        let revision = self.kv.put(request.key, request.value).await.map_err(to_status)?;
+        let revision = self.kv.put(request.key, request.value).await?;
         Ok(Response::new(proto::PutResponse { revision }))
     }
 
     async fn delete(&self, request: Request<proto::DeleteRequest>) -> Result<Response<proto::DeleteResponse>, Status> {
         let txn = Txn::default().then(Op::from(request.into_inner()));
-        let answer = self.kv.txn(txn).await.map_err(to_status)?;
+        let answer = self.kv.txn(txn).await?;
         Ok(Response::new(proto::DeleteResponse {
             revision: answer.revision,
             deleted: answer.affected_keys(),
@@ -73,8 +69,8 @@ impl proto::kv_server::Kv for KvService {
     }
 
     async fn txn(&self, request: Request<proto::TxnRequest>) -> Result<Response<proto::TxnResponse>, Status> {
-        let txn = Txn::try_from(request.into_inner()).map_err(to_status)?;
-        let answer = self.kv.txn(txn).await.map_err(to_status)?;
+        let txn = Txn::try_from(request.into_inner())?;
+        let answer = self.kv.txn(txn).await?;
         Ok(Response::new(answer.into()))
     }
 
@@ -82,14 +78,14 @@ impl proto::kv_server::Kv for KvService {
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let proto::WatchRequest { prefix, from_revision } = request.into_inner();
-        let batches = self.kv.watch(prefix, from_revision).await.map_err(to_status)?;
+        let batches = self.kv.watch(prefix, from_revision).await?;
         let shutdown_error = stream::once(async {
-            Err(to_status(KvError::Unavailable {
+            Err(Status::from(KvError::Unavailable {
                 reason: "shutting down".to_owned(),
             }))
         });
         let responses = batches
-            .map(|batch| batch.map(Into::into).map_err(to_status))
+            .map(|batch| batch.map(Into::into).map_err(Status::from))
             .take_until(self.shutdown.clone().cancelled_owned())
             .chain(shutdown_error);
         Ok(Response::new(responses.boxed()))

@@ -1,5 +1,4 @@
-//! All services of a member on one port: gRPC, health, reflection (v1 and v1alpha) and, for plain HTTP,
-//! `/metrics`.
+//! Serves the connections of a port. [`Server`] offers all gRPC services of a member on one port.
 //!
 //! The replication runtime accepts connections and serves those of other members. All others go to the client runtime,
 //! so no heartbeat waits behind client calls, even on a new connection.
@@ -12,7 +11,6 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use http::StatusCode;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -26,18 +24,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
-use tonic_health::ServingStatus;
 use tower::ServiceExt as _;
 
 use super::connections::{Connection, Connections, IDLE_TIMEOUTS, IdleTimeouts};
 use super::raft::RaftService;
 use super::unauthenticated::{AuthQueue, BudgetedStream, QueueTicket};
 use super::{ClusterService, KvService};
-use crate::node::{Node, NodePhase};
+use crate::node::Node;
 use crate::proto::cluster_server::ClusterServer;
-use crate::proto::kv_server::KvServer;
 use crate::proto::raft_server::RaftServer;
-use crate::proto::{self};
 use crate::raft::network::MAX_MESSAGE_BYTES;
 use crate::transport::{self, AcceptMode, AcceptedStream, BindError, PeerInfo};
 
@@ -57,8 +52,6 @@ const MAX_CONCURRENT_CALLS: u32 = 4096;
 pub enum ServerError {
     #[error(transparent)]
     Bind(#[from] BindError),
-    #[error("failed to build the reflection service: {0}")]
-    Reflection(#[from] tonic_reflection::server::Error),
     #[error("failed to read the listen address: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -81,14 +74,14 @@ impl Server {
         let replication = node.replication().clone();
         let port = PortServer {
             accepts,
-            app: router(node, &stop).await?,
+            app: router(node, &stop),
             max_clients,
             idle_timeouts: IDLE_TIMEOUTS,
             client_runtime: Some(Handle::current()),
         };
         // A socket is watched by the runtime in which it is created.
         let _inside = replication.enter();
-        let listener = TcpListener::from_std(listener.into_inner().into_std()?)?;
+        let listener = TcpListener::from_std(listener.into_std()?)?;
         let accept_task = replication.spawn(port.serve(listener, stop.clone()));
         Ok(Self {
             address,
@@ -109,24 +102,10 @@ impl Server {
     }
 }
 
-async fn router(node: Node, stop: &CancellationToken) -> Result<axum::Router, ServerError> {
-    let (health, health_service) = tonic_health::server::health_reporter();
-    tokio::spawn(report_health(node.clone(), health, stop.clone()));
-    let reflection = |descriptors: &'static [u8]| {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(descriptors)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
+fn router(node: Node, stop: &CancellationToken) -> axum::Router {
     let kv = KvService::new(Arc::new(node.kv()), stop.clone()).into_server();
-    let routes = member_routes(node.clone())
-        .add_service(kv)
-        .add_service(health_service)
-        .add_service(reflection(proto::DESCRIPTORS).build_v1()?)
-        .add_service(reflection(proto::DESCRIPTORS).build_v1alpha()?);
-    Ok(routes
-        .into_axum_router()
-        .layer(from_fn(require_http2))
-        .route("/metrics", get(move || async move { node.metrics().render() })))
+    let routes = member_routes(node).add_service(kv);
+    routes.into_axum_router().layer(from_fn(require_http2))
 }
 
 /// Refuses HTTP/1, which no client of these services uses. Browsers do: otherwise a web page could call these services
@@ -149,29 +128,6 @@ pub fn member_routes(node: Node) -> Routes {
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     Routes::new(ClusterServer::new(ClusterService::new(node))).add_service(raft)
 }
-
-/// Reports a member as healthy while it serves. The status call reports whether there is a quorum.
-async fn report_health(node: Node, health: tonic_health::server::HealthReporter, stop: CancellationToken) {
-    let mut phase = node.phase();
-    loop {
-        let serving = matches!(*phase.borrow_and_update(), NodePhase::Serving(_));
-        let status = if serving {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
-        for name in ["", KV_NAME, CLUSTER_NAME] {
-            health.set_service_status(name, status).await;
-        }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            changed = phase.changed() => if changed.is_err() { return },
-        }
-    }
-}
-
-const KV_NAME: &str = <KvServer<KvService> as tonic::server::NamedService>::NAME;
-const CLUSTER_NAME: &str = <ClusterServer<ClusterService> as tonic::server::NamedService>::NAME;
 
 /// Serves the connections of a listener until `stop`, at most `max_clients` at once. Then waits up to a second for active
 /// calls.

@@ -64,10 +64,6 @@ impl StateMachine {
         Self { gate, ..self }
     }
 
-    pub fn state(&self) -> AppliedState {
-        self.state.clone()
-    }
-
     pub fn snapshots(&self) -> SnapshotStore {
         self.snapshots.clone()
     }

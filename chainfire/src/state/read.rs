@@ -63,10 +63,6 @@ impl AppliedState {
         }
     }
 
-    pub fn limits(&self) -> &KvLimits {
-        &self.shared.limits
-    }
-
     /// Reads the current row of one key.
     pub fn get(&self, key: &Key) -> Result<GetResult, KvError> {
         let window = self.window();
@@ -129,10 +125,6 @@ impl AppliedState {
                 reason: format!("this member has not applied index {index} yet"),
             }),
         }
-    }
-
-    pub fn applied(&self) -> channel::Receiver<AppliedPosition> {
-        self.shared.applied.subscribe()
     }
 
     /// The state after the last applied entry.

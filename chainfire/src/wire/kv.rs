@@ -70,26 +70,6 @@ impl From<KeyValue> for proto::KeyValue {
     }
 }
 
-impl From<proto::KeyValue> for KeyValue {
-    fn from(kv: proto::KeyValue) -> Self {
-        Self {
-            key: kv.key,
-            value: kv.value,
-            create_revision: kv.create_revision,
-            mod_revision: kv.mod_revision,
-            version: kv.version,
-        }
-    }
-}
-
-/// A request for one key.
-pub fn get_request(key: Key, consistency: Consistency) -> proto::GetRequest {
-    proto::GetRequest {
-        key,
-        stale: consistency == Consistency::Stale,
-    }
-}
-
 impl From<proto::GetRequest> for (Key, Consistency) {
     fn from(request: proto::GetRequest) -> Self {
         (request.key, consistency(request.stale))
@@ -101,29 +81,6 @@ impl From<GetResult> for proto::GetResponse {
         Self {
             revision: answer.revision,
             kv: answer.kv.map(Into::into),
-        }
-    }
-}
-
-impl From<proto::GetResponse> for GetResult {
-    fn from(response: proto::GetResponse) -> Self {
-        Self {
-            revision: response.revision,
-            kv: response.kv.map(Into::into),
-        }
-    }
-}
-
-impl From<RangeQuery> for proto::RangeRequest {
-    fn from(query: RangeQuery) -> Self {
-        Self {
-            prefix: query.prefix,
-            after: query.after,
-            // A limit that exceeds `u32` is above every page limit anyway.
-            limit: u32::try_from(query.limit).unwrap_or(u32::MAX),
-            revision: query.revision,
-            stale: query.consistency == Consistency::Stale,
-            keys_only: query.keys_only,
         }
     }
 }
@@ -151,49 +108,12 @@ impl From<RangePage> for proto::RangeResponse {
     }
 }
 
-impl From<proto::RangeResponse> for RangePage {
-    fn from(response: proto::RangeResponse) -> Self {
-        Self {
-            revision: response.revision,
-            kvs: response.kvs.into_iter().map(Into::into).collect(),
-            more: response.more,
-        }
-    }
-}
-
-impl From<proto::PutRequest> for Txn {
-    fn from(request: proto::PutRequest) -> Self {
-        Txn::put(request.key, request.value)
-    }
-}
-
 impl From<proto::DeleteRequest> for Op {
     fn from(request: proto::DeleteRequest) -> Self {
         if request.prefix {
             Op::DeletePrefix { prefix: request.key }
         } else {
             Op::Delete { key: request.key }
-        }
-    }
-}
-
-/// A request to delete one key, or every key under it.
-pub fn delete_request(key: Key, prefix: bool) -> proto::DeleteRequest {
-    proto::DeleteRequest { key, prefix }
-}
-
-impl From<Compare> for proto::Compare {
-    fn from(compare: Compare) -> Self {
-        use proto::compare::Target;
-        Self {
-            key: compare.key,
-            relation: relation_to_number(compare.relation),
-            target: Some(match compare.target {
-                CompareTarget::CreateRevision(operand) => Target::CreateRevision(operand),
-                CompareTarget::ModRevision(operand) => Target::ModRevision(operand),
-                CompareTarget::Version(operand) => Target::Version(operand),
-                CompareTarget::Value(operand) => Target::Value(operand),
-            }),
         }
     }
 }
@@ -214,20 +134,6 @@ impl TryFrom<proto::Compare> for Compare {
             },
             key: message.key,
         })
-    }
-}
-
-impl From<Op> for proto::Op {
-    fn from(op: Op) -> Self {
-        use proto::op::Op as Message;
-        Self {
-            op: Some(match op {
-                Op::Put { key, value } => Message::Put(proto::PutRequest { key, value }),
-                Op::Delete { key } => Message::Delete(delete_request(key, false)),
-                Op::DeletePrefix { prefix } => Message::Delete(delete_request(prefix, true)),
-                Op::Get { key } => Message::Get(proto::GetOp { key }),
-            }),
-        }
     }
 }
 
@@ -260,29 +166,6 @@ impl From<OpResult> for proto::OpResult {
     }
 }
 
-impl TryFrom<proto::OpResult> for OpResult {
-    type Error = KvError;
-
-    fn try_from(message: proto::OpResult) -> Result<Self, KvError> {
-        use proto::op_result::Result as Message;
-        match message.result {
-            Some(Message::Touched(count)) => Ok(OpResult::Affected(count)),
-            Some(Message::Get(got)) => Ok(OpResult::Read(got.kv.map(Into::into))),
-            None => Err(malformed("result", "is missing")),
-        }
-    }
-}
-
-impl From<Txn> for proto::TxnRequest {
-    fn from(txn: Txn) -> Self {
-        Self {
-            compares: txn.compares.into_iter().map(Into::into).collect(),
-            success: txn.success.into_iter().map(Into::into).collect(),
-            failure: txn.failure.into_iter().map(Into::into).collect(),
-        }
-    }
-}
-
 impl TryFrom<proto::TxnRequest> for Txn {
     type Error = KvError;
 
@@ -305,18 +188,6 @@ impl From<TxnResult> for proto::TxnResponse {
     }
 }
 
-impl TryFrom<proto::TxnResponse> for TxnResult {
-    type Error = KvError;
-
-    fn try_from(response: proto::TxnResponse) -> Result<Self, KvError> {
-        Ok(Self {
-            succeeded: response.succeeded,
-            revision: response.revision,
-            results: translate_all("results", response.results, OpResult::try_from)?,
-        })
-    }
-}
-
 impl From<Event> for proto::Event {
     fn from(event: Event) -> Self {
         let kind = match event.kind {
@@ -330,38 +201,12 @@ impl From<Event> for proto::Event {
     }
 }
 
-impl TryFrom<proto::Event> for Event {
-    type Error = KvError;
-
-    fn try_from(message: proto::Event) -> Result<Self, KvError> {
-        Ok(Self {
-            kind: match proto::event::Kind::try_from(message.kind) {
-                Ok(proto::event::Kind::Put) => EventKind::Put,
-                Ok(proto::event::Kind::Delete) => EventKind::Delete,
-                Err(_) => return Err(malformed("kind", &format!("{} is unknown", message.kind))),
-            },
-            kv: message.kv.ok_or_else(|| malformed("kv", "is missing"))?.into(),
-        })
-    }
-}
-
 impl From<WatchBatch> for proto::WatchResponse {
     fn from(batch: WatchBatch) -> Self {
         Self {
             events: batch.events.into_iter().map(Into::into).collect(),
             next_revision: batch.next_revision,
         }
-    }
-}
-
-impl TryFrom<proto::WatchResponse> for WatchBatch {
-    type Error = KvError;
-
-    fn try_from(response: proto::WatchResponse) -> Result<Self, KvError> {
-        Ok(Self {
-            events: translate_all("events", response.events, Event::try_from)?,
-            next_revision: response.next_revision,
-        })
     }
 }
 

@@ -9,13 +9,8 @@ mod kv;
 mod status;
 
 pub use command::{decode_txn_response, encode_txn_response, txn_from_command, txn_to_command};
-pub use kv::{delete_request, get_request};
 pub use status::{CallKind, error_from_status, status_from_error};
 
 /// The maximum size of a request. It is well above every limit of [`crate::kv::Limits`], so that a request that is too
 /// large gets the error of the specific limit.
 pub const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
-
-/// The maximum size of a response. Deleting a whole prefix is one revision and therefore one watch message, however
-/// many keys there were: this limit protects against nonsense and is not a limit of the store.
-pub const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;

@@ -123,7 +123,7 @@ impl PortForwarder {
 
     async fn bind(&self, port: NonZeroU16) -> Result<TcpListener, BindError> {
         let address = self.listen.with_port(port.get()).to_string();
-        Ok(transport::bind(&address).await?.into_inner())
+        transport::bind(&address).await
     }
 
     fn set_warnings(&self, warnings: Vec<String>) {

@@ -350,10 +350,6 @@ impl Staging {
         Ok(writer.write(start, data).await?)
     }
 
-    pub fn has_disk(&self, disk: &str) -> bool {
-        self.writers.contains_key(disk)
-    }
-
     /// Returns once everything is on the storage. Of `files`, it takes those that [`Disks::firmware_state_files`] gives.
     pub async fn finish(self, files: BTreeMap<String, Vec<u8>>) -> Result<(), DisksError> {
         for writer in self.writers.into_values() {

@@ -71,11 +71,7 @@ impl Client {
     }
 
     pub async fn status(&self) -> Result<GuardStatus, CallError> {
-        match self
-            .call(GuardRequest::Status, Vec::new(), RESPONSE_TIMEOUT)
-            .await?
-            .answer
-        {
+        match self.request(GuardRequest::Status).await?.answer {
             GuardResponse::Status(status) => Ok(*status),
             other => Err(CallError::unexpected(&other)),
         }
@@ -86,11 +82,7 @@ impl Client {
         let mut all: Vec<ChildInfo> = Vec::new();
         loop {
             let after: Option<VmId> = all.last().map(|held| held.key.vm);
-            match self
-                .call(GuardRequest::List { after }, Vec::new(), RESPONSE_TIMEOUT)
-                .await?
-                .answer
-            {
+            match self.request(GuardRequest::List { after }).await?.answer {
                 GuardResponse::List { held, more } => {
                     let is_last = !more || held.is_empty();
                     all.extend(held);
@@ -115,24 +107,17 @@ impl Client {
 
     /// Sends SIGKILL. An event reports the end of the process.
     pub async fn kill(&self, key: ChildKey) -> Result<ChildInfo, CallError> {
-        expect_process(self.call(GuardRequest::Kill(key), Vec::new(), RESPONSE_TIMEOUT).await?).map(|(held, _)| held)
+        expect_process(self.request(GuardRequest::Kill(key)).await?).map(|(held, _)| held)
     }
 
     /// Makes the guard forget a child that exited, and returns its final state.
     pub async fn collect(&self, key: ChildKey) -> Result<ChildInfo, CallError> {
-        expect_process(
-            self.call(GuardRequest::Collect(key), Vec::new(), RESPONSE_TIMEOUT)
-                .await?,
-        )
-        .map(|(held, _)| held)
+        expect_process(self.request(GuardRequest::Collect(key)).await?).map(|(held, _)| held)
     }
 
     /// Returns a pidfd of a child that has not exited.
     pub async fn pidfd(&self, key: ChildKey) -> Result<OwnedFd, CallError> {
-        let (held, pidfd) = expect_process(
-            self.call(GuardRequest::Pidfd(key), Vec::new(), RESPONSE_TIMEOUT)
-                .await?,
-        )?;
+        let (held, pidfd) = expect_process(self.request(GuardRequest::Pidfd(key)).await?)?;
         pidfd.ok_or_else(|| CallError::unexpected(&GuardResponse::Held(held)))
     }
 
@@ -142,23 +127,19 @@ impl Client {
             epoch,
             until_boottime_ms,
         };
-        expect_done(self.call(order, Vec::new(), RESPONSE_TIMEOUT).await?)
+        expect_done(self.request(order).await?)
     }
 
     /// Thaws a frozen child if the deadline is in the future and was set by this session. Thawing a child that is not
     /// frozen is no error.
     pub async fn thaw(&self, key: ChildKey, epoch: Epoch) -> Result<ChildInfo, CallError> {
-        expect_process(
-            self.call(GuardRequest::Thaw { key, epoch }, Vec::new(), RESPONSE_TIMEOUT)
-                .await?,
-        )
-        .map(|(held, _)| held)
+        expect_process(self.request(GuardRequest::Thaw { key, epoch }).await?).map(|(held, _)| held)
     }
 
     /// Makes a running child subject to the deadline, or no longer; see [`GuardRequest::SetLease`].
     pub async fn set_lease(&self, key: ChildKey, lease: Option<Lease>, number: u64) -> Result<ChildInfo, CallError> {
         let order = GuardRequest::SetLease { key, lease, number };
-        expect_process(self.call(order, Vec::new(), RESPONSE_TIMEOUT).await?).map(|(held, _)| held)
+        expect_process(self.request(order).await?).map(|(held, _)| held)
     }
 
     /// Replaces an earlier subscription of this connection.
@@ -184,7 +165,12 @@ impl Client {
     /// Stops the guard.
     pub async fn stop(&self, leave_running: bool) -> Result<(), CallError> {
         let order = GuardRequest::Stop { leave_running };
-        expect_done(self.call(order, Vec::new(), RESPONSE_TIMEOUT).await?)
+        expect_done(self.request(order).await?)
+    }
+
+    /// A call without descriptors, which the guard answers at once.
+    async fn request(&self, request: GuardRequest) -> Result<CallReply, CallError> {
+        self.call(request, Vec::new(), RESPONSE_TIMEOUT).await
     }
 
     async fn call(

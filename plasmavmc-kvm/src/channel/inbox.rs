@@ -115,20 +115,13 @@ impl InboxState {
             }
             return;
         }
-        self.bytes += bytes.len();
         match self.entries.back_mut() {
             Some(ChannelEvent::Data(last)) if last.len() + bytes.len() <= MAX_COALESCED_BYTES => {
                 last.extend_from_slice(bytes)
             }
-            _ => {
-                self.bytes -= bytes.len();
-                self.put(ChannelEvent::Data(Vec::new()));
-                self.bytes += bytes.len();
-                if let Some(ChannelEvent::Data(last)) = self.entries.back_mut() {
-                    last.extend_from_slice(bytes);
-                }
-            }
+            _ => self.put(ChannelEvent::Data(bytes.to_vec())),
         }
+        self.bytes += bytes.len();
     }
 
     fn take(&mut self) -> Option<ChannelEvent> {

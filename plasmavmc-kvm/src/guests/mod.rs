@@ -31,7 +31,7 @@ const MAX_REPAIR_ROUNDS: usize = 3;
 pub async fn check(machine: &Machine) -> GuestHealthReport {
     let (agent, vm) = (machine.agent(), vm_name(machine));
     let info = match agent.ping(AGENT_TIMEOUT).await {
-        Ok(_) => agent.info(AGENT_TIMEOUT).await,
+        Ok(()) => agent.info(AGENT_TIMEOUT).await,
         Err(error) => Err(error),
     };
     let info = match info {

@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::context::{MachineContext, query_status};
 use super::error::MachineError;
 use super::{MachineAction, PhaseError, QemuPhase, timeouts};
-use crate::qga::ShutdownMode;
 use crate::runtime::RuntimeDirectory;
 
 /// A guest that is still booting does not notice its power button, so it is pressed again.
@@ -123,11 +122,7 @@ async fn request_power_off(
         AgentPolicy::Required | AgentPolicy::Optional => Some(agent.ping(timeouts::AGENT.min(timeout)).await),
     };
     match (health, context.policy) {
-        (Some(Ok(_)), _) => {
-            agent
-                .shutdown(ShutdownMode::PowerDown, timeouts::AGENT.min(timeout))
-                .await?;
-        }
+        (Some(Ok(())), _) => agent.shutdown(timeouts::AGENT.min(timeout)).await?,
         (Some(Err(source)), AgentPolicy::Required) => return Err(MachineError::AgentUnresponsive { action, source }),
         (Some(Err(_)) | None, _) => return press_power_button(context, action, left()).await,
     }

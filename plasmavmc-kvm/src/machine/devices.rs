@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
 
 use plasmavmc_types::{Disk, DiskBus, Nic, ShortName, VmSpec};
 use serde_json::{Value, json};
@@ -319,21 +318,6 @@ pub async fn resize_disk(
         }
     })?;
     editor.write()
-}
-
-/// A screenshot, as PNG.
-pub async fn screenshot(context: &MachineContext, directory: &RuntimeDirectory) -> Result<Vec<u8>, MachineError> {
-    const MAX_PICTURE_BYTES: u64 = 64 * MIB;
-    let qmp = context.qmp(MachineAction::Screenshot)?;
-    let name = "screen.png";
-    // In QEMU's working directory, because QEMU may run as another user who can write nowhere else.
-    qmp.execute_raw(
-        "screendump",
-        json!({ "filename": name, "format": "png" }),
-        Duration::from_secs(10),
-    )
-    .await?;
-    Ok(directory.take_file(name, MAX_PICTURE_BYTES)?)
 }
 
 fn check_name_unused(spec: &VmSpec, name: &ShortName) -> Result<(), MachineError> {

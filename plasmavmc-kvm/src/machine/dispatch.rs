@@ -66,12 +66,6 @@ pub(super) async fn execute(
         MachineCommand::Resume => nothing(actions::cont(&context, MachineAction::Resume).await),
         MachineCommand::Kill if is_off => nothing(actions::quit(&context, MachineAction::Quit).await),
         MachineCommand::Kill => nothing(actions::kill(&context).await),
-        MachineCommand::Screenshot => devices::screenshot(&context, &editor.directory)
-            .await
-            .map(|screenshot| ActionOutput {
-                screenshot,
-                ..ActionOutput::default()
-            }),
         MachineCommand::Migrate(step) => migration::execute(&context, &editor.record, step).await,
         MachineCommand::HotplugCommand(plug) => {
             let done = nothing(change_devices(&context, &mut editor, *plug).await);

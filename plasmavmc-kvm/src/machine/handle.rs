@@ -41,7 +41,6 @@ pub(super) enum MachineCommand {
     Resume,
     Kill,
     HotplugCommand(Box<HotplugCommand>),
-    Screenshot,
     Migrate(MigrationCommand),
     /// The lease is about to expire: stop the guest, including its clocks.
     Freeze,
@@ -74,7 +73,6 @@ pub enum HotplugCommand {
 /// The result of an action.
 #[derive(Debug, Default)]
 pub(super) struct ActionOutput {
-    pub screenshot: Vec<u8>,
     pub description: Option<Box<MachineDescription>>,
     pub monitor: Option<crate::qmp::Qmp>,
 }
@@ -90,7 +88,6 @@ impl MachineCommand {
             MachineCommand::Resume => MachineAction::Resume,
             MachineCommand::Kill => MachineAction::Kill,
             MachineCommand::HotplugCommand(_) => MachineAction::Devices,
-            MachineCommand::Screenshot => MachineAction::Screenshot,
             MachineCommand::Migrate(_) => MachineAction::Migrate,
             MachineCommand::Freeze
             | MachineCommand::MarkFrozen
@@ -224,13 +221,6 @@ impl Machine {
         self.request(MachineCommand::HotplugCommand(Box::new(plug)))
             .await
             .map(drop)
-    }
-
-    /// A screenshot, as PNG.
-    pub async fn screenshot(&self) -> Result<Vec<u8>, MachineError> {
-        self.request(MachineCommand::Screenshot)
-            .await
-            .map(|done| done.screenshot)
     }
 
     /// Detaches from the VM, which keeps running. Returns when its monitor is free for the next client.

@@ -113,7 +113,7 @@ pub(super) enum MigrationCommand {
 }
 
 impl Machine {
-    /// Waits for a short action first, such as a screenshot.
+    /// Waits for a short action first, such as a device change.
     async fn migrate(&self, step: MigrationCommand) -> Result<ActionOutput, MachineError> {
         let mut state = self.state();
         // If it stays busy, the request fails with the name of the running action.

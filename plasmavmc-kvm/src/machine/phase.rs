@@ -61,8 +61,6 @@ pub enum MachineAction {
     Resume,
     /// Plug or unplug a device, or resize a disk.
     Devices,
-    /// Take a screenshot.
-    Screenshot,
     /// A step of a live migration.
     Migrate,
     /// End the process of a guest that has powered off.
@@ -80,7 +78,6 @@ impl std::fmt::Display for MachineAction {
             MachineAction::Pause => "a pause",
             MachineAction::Resume => "a resume",
             MachineAction::Devices => "a device change",
-            MachineAction::Screenshot => "a screenshot",
             MachineAction::Migrate => "a migration",
             MachineAction::Quit => "stopping QEMU",
             MachineAction::Kill => "a forced stop",
@@ -144,7 +141,7 @@ pub fn admit(phase: QemuPhase, action: MachineAction) -> Result<(), PhaseError> 
         (QemuPhase::PoweredOff(_), MachineAction::Quit) => Ok(()),
         (QemuPhase::PoweredOff(_), _) => Err(PhaseError::PoweredOff),
         (_, MachineAction::Quit) => Err(PhaseError::NotPoweredOff),
-        (_, MachineAction::Devices | MachineAction::Screenshot | MachineAction::Migrate) => Ok(()),
+        (_, MachineAction::Devices | MachineAction::Migrate) => Ok(()),
         (QemuPhase::Prepared, MachineAction::Cont) => Ok(()),
         (QemuPhase::Prepared, _) => Err(PhaseError::NotStarted),
         (_, MachineAction::Cont) => Err(PhaseError::AlreadyStarted),
@@ -245,18 +242,6 @@ impl QemuPhase {
     /// Whether QEMU is about to end, which closes its monitor.
     pub fn is_exiting(self) -> bool {
         matches!(self, QemuPhase::PoweredOff(_) | QemuPhase::Killing | QemuPhase::Gone(_))
-    }
-
-    /// The state that a client of the cluster sees.
-    pub fn vm_state(self) -> VmState {
-        match self {
-            QemuPhase::Prepared => VmState::Starting,
-            QemuPhase::Running | QemuPhase::Rebooting => VmState::Running,
-            QemuPhase::Paused(_) => VmState::Paused,
-            QemuPhase::Stopping | QemuPhase::PoweredOff(_) | QemuPhase::Killing => VmState::Stopping,
-            QemuPhase::Unreachable => VmState::Unknown,
-            QemuPhase::Gone(_) => VmState::Stopped,
-        }
     }
 }
 

@@ -162,23 +162,15 @@ fn trouble_has_its_cause() {
 #[test]
 fn what_may_be_asked_when() {
     use MachineAction::*;
-    let all = [
-        Cont, Stop, Reboot, Reset, Pause, Resume, Devices, Screenshot, Quit, Kill,
-    ];
+    let all = [Cont, Stop, Reboot, Reset, Pause, Resume, Devices, Quit, Kill];
     let table: &[(QemuPhase, &[MachineAction])] = &[
-        (QemuPhase::Prepared, &[Cont, Devices, Screenshot, Kill]),
-        (
-            QemuPhase::Running,
-            &[Stop, Reboot, Reset, Pause, Devices, Screenshot, Kill],
-        ),
+        (QemuPhase::Prepared, &[Cont, Devices, Kill]),
+        (QemuPhase::Running, &[Stop, Reboot, Reset, Pause, Devices, Kill]),
         (
             QemuPhase::Paused(PauseCause::Requested),
-            &[Reset, Resume, Devices, Screenshot, Kill],
+            &[Reset, Resume, Devices, Kill],
         ),
-        (
-            QemuPhase::Paused(PauseCause::GuestPanicked),
-            &[Reset, Devices, Screenshot, Kill],
-        ),
+        (QemuPhase::Paused(PauseCause::GuestPanicked), &[Reset, Devices, Kill]),
         (QemuPhase::Stopping, &[Kill]),
         (QemuPhase::Rebooting, &[Kill]),
         (QemuPhase::Killing, &[Kill]),

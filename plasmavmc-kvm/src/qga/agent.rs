@@ -1,7 +1,6 @@
 //! The handle by which the rest of the program uses a guest agent.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use qapi::Command;
@@ -39,13 +38,6 @@ impl Default for AgentOptions {
             sync_timeout: Duration::from_secs(3),
         }
     }
-}
-
-/// An agent that has just responded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AgentPing {
-    /// The duration of the sync and the ping together.
-    pub round_trip: Duration,
 }
 
 /// A guest agent. It and its channel end when this is dropped or closed; use an `Arc` to share it.
@@ -109,11 +101,7 @@ impl QgaClient {
             problem: error.to_string(),
         })?;
         let answer = self.execute_raw(C::NAME, arguments, timeout).await?;
-        serde_json::from_value(answer).map_err(|error| QgaError::InvalidResponse {
-            vm: self.vm(),
-            command: C::NAME.to_owned(),
-            source: Arc::new(error),
-        })
+        self.check_parsed(C::NAME, serde_json::from_value(answer))
     }
 
     /// Executes any command. `arguments` is an object, or null for none.
@@ -185,7 +173,7 @@ impl QgaClient {
 
     /// Whether an agent listens: proven by a sync and a ping, not by an open port. After a restart of the server, QEMU
     /// needs a moment to connect. That does not mean that the agent is silent, so we wait for it.
-    pub async fn ping(&self, timeout: Duration) -> Result<AgentPing, QgaError> {
+    pub async fn ping(&self, timeout: Duration) -> Result<(), QgaError> {
         let start = Instant::now();
         let connect_deadline = start + CONNECT_TIMEOUT.min(timeout);
         let mut state = self.channel.clone();
@@ -199,11 +187,7 @@ impl QgaClient {
                         return Err(error);
                     }
                 }
-                answered => {
-                    return answered.map(|_| AgentPing {
-                        round_trip: start.elapsed(),
-                    });
-                }
+                answered => return answered.map(drop),
             }
         }
         Err(QgaError::NotConnected { vm: self.vm() })

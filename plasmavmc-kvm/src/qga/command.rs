@@ -3,35 +3,11 @@
 use std::time::Duration;
 
 use qapi::qga;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::agent::QgaClient;
 use super::error::QgaError;
 use super::task::ExpectedReply;
-
-/// How a guest shuts down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShutdownMode {
-    PowerDown,
-    Halt,
-    Reboot,
-}
-
-/// The result of a shutdown command. Only QEMU's events show whether the guest has shut down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShutdownReply {
-    /// The agent continued without a refusal.
-    Accepted,
-    /// The agent did not respond, which happens when the shutdown ends it first.
-    NoResponse,
-}
-
-/// Whether the guest's file systems accept writes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FreezeState {
-    Thawed,
-    Frozen,
-}
 
 impl QgaClient {
     /// Returns the agent's version and commands.
@@ -55,14 +31,6 @@ impl QgaClient {
         Ok(u64::try_from(count).unwrap_or(0))
     }
 
-    pub async fn freeze_state(&self, timeout: Duration) -> Result<FreezeState, QgaError> {
-        let status = self.execute(&qga::guest_fsfreeze_status {}, timeout).await?;
-        Ok(match status {
-            qga::GuestFsfreezeStatus::thawed => FreezeState::Thawed,
-            qga::GuestFsfreezeStatus::frozen => FreezeState::Frozen,
-        })
-    }
-
     /// Sets the guest's clock: to a time since 1970, or to its hardware clock if `time` is `None`.
     pub async fn set_time(&self, time: Option<Duration>, timeout: Duration) -> Result<(), QgaError> {
         let nanoseconds = time.map(|time| i64::try_from(time.as_nanos())).transpose();
@@ -76,24 +44,11 @@ impl QgaClient {
 
     /// Asks the guest to shut down. The agent responds only if it refuses; a sync after the command shows whether it
     /// did, unless the shutdown is faster.
-    pub async fn shutdown(&self, mode: ShutdownMode, timeout: Duration) -> Result<ShutdownReply, QgaError> {
-        let mode = match mode {
-            ShutdownMode::PowerDown => "powerdown",
-            ShutdownMode::Halt => "halt",
-            ShutdownMode::Reboot => "reboot",
-        };
-        let arguments = json!({ "mode": mode });
-        let answer = self
-            .request(
-                "guest-shutdown",
-                arguments,
-                ExpectedReply::NothingUnlessRefused,
-                timeout,
-            )
-            .await;
-        match answer {
-            Ok(Value::Null) => Ok(ShutdownReply::Accepted),
-            Ok(_) | Err(QgaError::TimedOut { .. } | QgaError::Interrupted { .. }) => Ok(ShutdownReply::NoResponse),
+    pub async fn shutdown(&self, timeout: Duration) -> Result<(), QgaError> {
+        let (arguments, expect) = (json!({ "mode": "powerdown" }), ExpectedReply::NothingUnlessRefused);
+        match self.request("guest-shutdown", arguments, expect, timeout).await {
+            // The shutdown may end the agent first. Only QEMU's events show whether the guest has shut down.
+            Ok(_) | Err(QgaError::TimedOut { .. } | QgaError::Interrupted { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }

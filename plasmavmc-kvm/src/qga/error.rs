@@ -112,23 +112,4 @@ impl QgaError {
                 | Self::ResponseTooLong { .. }
         )
     }
-
-    /// Whether the agent may have executed the command, or may still execute it.
-    pub fn may_have_executed(&self) -> bool {
-        match self {
-            Self::TimedOut { .. }
-            | Self::Interrupted { .. }
-            | Self::InvalidResponse { .. }
-            | Self::ResponseTooLong { .. }
-            | Self::StillRunning { .. }
-            | Self::ResultUnknown { .. } => true,
-            Self::NotConnected { .. }
-            | Self::Unresponsive { .. }
-            | Self::Busy { .. }
-            | Self::Refused { .. }
-            | Self::Unsupported { .. }
-            | Self::BadArguments { .. }
-            | Self::Closed { .. } => false,
-        }
-    }
 }

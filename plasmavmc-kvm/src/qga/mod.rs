@@ -28,8 +28,7 @@ mod parser;
 mod response;
 mod task;
 
-pub use agent::{AgentOptions, AgentPing, QgaClient};
-pub use command::{FreezeState, ShutdownMode, ShutdownReply};
+pub use agent::{AgentOptions, QgaClient};
 pub use error::QgaError;
 pub use exec::{CapturedOutput, ExecExit, ExecOutcome, GuestExec};
 pub use file::{FileContent, OpenFile};

@@ -14,7 +14,7 @@ use super::error::QgaError;
 use super::parser::{AgentReply, ResponseParser, encode_command};
 use super::response::ResponseLimit;
 use crate::channel::{Channel, ChannelEvent, ChannelSender, SendError};
-use crate::qmp::{ErrorClass, whole_milliseconds};
+use crate::qmp::whole_milliseconds;
 
 /// Commands that may wait for their turn.
 const MAX_PENDING: usize = 64;
@@ -158,7 +158,7 @@ impl QgaTask {
         match response {
             Ok(AgentReply::Response(Ok(value))) => Ok(value),
             Ok(AgentReply::Confirmed | AgentReply::Synced) => Ok(Value::Null),
-            Ok(AgentReply::Response(Err(refusal))) if refusal.class == ErrorClass::CommandNotFound => {
+            Ok(AgentReply::Response(Err(refusal))) if refusal.class == "CommandNotFound" => {
                 Err(QgaError::Unsupported { vm, command, refusal })
             }
             Ok(AgentReply::Response(Err(refusal))) => Err(QgaError::Refused { vm, command, refusal }),

@@ -8,7 +8,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -18,7 +17,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 use super::error::QmpError;
 use super::event::QmpEvents;
 use super::handle::Qmp;
-use super::message::{Greeting, QmpMessage};
+use super::message::QmpMessage;
 use super::refusal::excerpt;
 use super::task::QmpTask;
 use crate::channel::{LineBuffer, SocketError, socket};
@@ -80,15 +79,11 @@ async fn negotiate(path: &Path, capabilities: Value, timeout: Duration) -> Resul
     let deadline = Instant::now() + timeout;
     let stream = socket::connect(path)?;
     let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
-    let greeting = match tokio::time::timeout_at(deadline.into(), read_greeting(path, &stream)).await {
-        Ok(greeting) => greeting?,
-        Err(_) => {
-            return Err(ConnectError::NoGreeting {
-                path: path.to_owned(),
-                after: timeout,
-            });
-        }
-    };
+    let greeted = tokio::time::timeout_at(deadline.into(), read_greeting(path, &stream)).await;
+    greeted.map_err(|_| ConnectError::NoGreeting {
+        path: path.to_owned(),
+        after: timeout,
+    })??;
     let (requests, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let (events, subscribed) = broadcast::channel(EVENT_CAPACITY);
     let (closed, see_end) = watch::channel(None);
@@ -96,7 +91,6 @@ async fn negotiate(path: &Path, capabilities: Value, timeout: Duration) -> Resul
         requests,
         events: events.downgrade(),
         closed: see_end,
-        greeting: Arc::new(greeting),
         peer_pid,
     };
     let task = QmpTask {
@@ -120,7 +114,7 @@ async fn negotiate(path: &Path, capabilities: Value, timeout: Duration) -> Resul
 }
 
 /// Reads the first line. QEMU sends nothing after it until we have sent a command.
-async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<Greeting, ConnectError> {
+async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<(), ConnectError> {
     let path = || path.to_owned();
     let mut lines = LineBuffer::new(MAX_GREETING_BYTES);
     let mut buffer = [0; 4096];
@@ -149,7 +143,7 @@ async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<Greeting, Con
             }
         };
         return match QmpMessage::from_line(line) {
-            QmpMessage::Greeting(greeting) => Ok(greeting),
+            QmpMessage::Greeting => Ok(()),
             _ => Err(ConnectError::NotQmp {
                 path: path(),
                 line: excerpt(line),

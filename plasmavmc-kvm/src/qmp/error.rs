@@ -51,25 +51,3 @@ pub enum QmpError {
         limit: usize,
     },
 }
-
-impl QmpError {
-    /// Whether QEMU may have executed the command, or may still execute it.
-    pub fn may_have_executed(&self) -> bool {
-        match self {
-            Self::TimedOut { .. } | Self::Interrupted { .. } => true,
-            Self::Refused { .. }
-            | Self::NotSent { .. }
-            | Self::Closed { .. }
-            | Self::BadArguments { .. }
-            | Self::TooLong { .. } => false,
-        }
-    }
-
-    /// QEMU's refusal, if it refused the command.
-    pub fn refusal(&self) -> Option<&ErrorReply> {
-        match self {
-            Self::Refused { refusal, .. } => Some(refusal),
-            _ => None,
-        }
-    }
-}

@@ -3,20 +3,12 @@
 use serde_json::Value;
 use tokio::sync::broadcast;
 
-/// When an event happened, as reported by QEMU, on the host's clock. -1 if QEMU could not determine the time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EventTime {
-    pub seconds: i64,
-    pub microseconds: i64,
-}
-
 /// An event. Kept in its raw form, because a QEMU newer than this code has other events and values.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QmpEvent {
     pub name: String,
     /// An object; null if the event has no data.
     pub data: Value,
-    pub at: Option<EventTime>,
 }
 
 /// Why there is no next event.

@@ -4,13 +4,12 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::MAX_COMMAND_BYTES;
 use super::error::{CloseReason, QmpError};
 use super::event::{QmpEvent, QmpEvents};
-use super::message::Greeting;
 use super::task::{QmpCommand, QmpRequest};
 
 /// A connection to QEMU's monitor. Clones share the connection; it ends when the last one is dropped.
@@ -20,15 +19,10 @@ pub struct Qmp {
     /// Weak, so that subscribers see the end of the connection.
     pub(super) events: broadcast::WeakSender<QmpEvent>,
     pub(super) closed: watch::Receiver<Option<Arc<CloseReason>>>,
-    pub(super) greeting: Arc<Greeting>,
     pub(super) peer_pid: Option<i32>,
 }
 
 impl Qmp {
-    pub fn greeting(&self) -> &Greeting {
-        &self.greeting
-    }
-
     /// The process that opened the monitor's socket, as the kernel reports it. A server that adopts a QEMU compares it
     /// with the process that it expects.
     pub fn peer_pid(&self) -> Option<i32> {
@@ -61,7 +55,13 @@ impl Qmp {
         result
     }
 
-    pub(super) async fn send(
+    /// Passes a descriptor to QEMU under a name, for the options that take one (`fd=NAME` of a tap, migration).
+    pub async fn getfd(&self, name: &str, fd: OwnedFd, timeout: Duration) -> Result<(), QmpError> {
+        let arguments = json!({ "fdname": name });
+        self.send("getfd", arguments, Some(fd), false, timeout).await.map(drop)
+    }
+
+    async fn send(
         &self,
         command: &str,
         arguments: Value,

@@ -4,21 +4,12 @@
 
 use serde_json::Value;
 
-use super::event::{EventTime, QmpEvent};
+use super::event::QmpEvent;
 use super::refusal::{ErrorReply, excerpt};
-
-/// What QEMU reports about itself when a client connects.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Greeting {
-    /// Major, minor, micro.
-    pub version: (u32, u32, u32),
-    /// The distribution's package version.
-    pub package: String,
-}
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum QmpMessage {
-    Greeting(Greeting),
+    Greeting,
     Reply {
         id: u64,
         result: Result<Value, ErrorReply>,
@@ -35,18 +26,15 @@ impl QmpMessage {
             return stray();
         };
         if let Some(greeting) = fields.get("QMP") {
-            return Greeting::from_value(greeting).map_or_else(stray, Self::Greeting);
+            let has_version = ["major", "minor", "micro"]
+                .iter()
+                .all(|part| greeting["version"]["qemu"][*part].is_u64());
+            return if has_version { Self::Greeting } else { stray() };
         }
         if let Some(Value::String(name)) = fields.get("event") {
             let name = name.clone();
-            let at = fields.get("timestamp").and_then(|at| {
-                Some(EventTime {
-                    seconds: at.get("seconds")?.as_i64()?,
-                    microseconds: at.get("microseconds")?.as_i64()?,
-                })
-            });
             let data = fields.remove("data").unwrap_or_default();
-            return Self::Event(QmpEvent { name, data, at });
+            return Self::Event(QmpEvent { name, data });
         }
         // A reply without one of our ids belongs to no command: QEMU sends such replies to input that it could not
         // parse.
@@ -62,29 +50,10 @@ impl QmpMessage {
     }
 }
 
-impl Greeting {
-    fn from_value(value: &Value) -> Option<Self> {
-        let version = value.get("version")?;
-        let part = |name: &str| {
-            let number = version.get("qemu")?.get(name)?.as_u64()?;
-            u32::try_from(number).ok()
-        };
-        Some(Self {
-            version: (part("major")?, part("minor")?, part("micro")?),
-            package: version
-                .get("package")
-                .and_then(Value::as_str)
-                .unwrap_or_default()
-                .to_owned(),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::super::refusal::ErrorClass;
     use super::*;
 
     fn read(text: &str) -> QmpMessage {
@@ -98,12 +67,8 @@ mod tests {
                 r#"{{"QMP":{{"version":{{"qemu":{{"micro":22,"minor":2,"major":7}},"package":"Debian"}}{capabilities}}}}}"#
             ))
         };
-        let expected = QmpMessage::Greeting(Greeting {
-            version: (7, 2, 22),
-            package: "Debian".to_owned(),
-        });
         for capabilities in [r#","capabilities":["oob","newer"]"#, r#","capabilities":[]"#, ""] {
-            assert_eq!(greeting(capabilities), expected, "{capabilities}");
+            assert_eq!(greeting(capabilities), QmpMessage::Greeting, "{capabilities}");
         }
     }
 
@@ -117,16 +82,13 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let reply = |class: &str| format!(r#"{{"id":3,"error":{{"class":{class},"desc":"no"}}}}"#);
-        assert_eq!(class_of(&reply(r#""GenericError""#)), ErrorClass::Generic);
-        assert_eq!(class_of(&reply(r#""CommandNotFound""#)), ErrorClass::CommandNotFound);
-        assert_eq!(class_of(&reply(r#""Newer""#)), ErrorClass::Other("Newer".to_owned()));
-        assert_eq!(class_of(&reply("null")), ErrorClass::Other(String::new()));
-        assert_eq!(class_of(r#"{"id":3,"error":7}"#), ErrorClass::Other(String::new()));
+        assert_eq!(class_of(&reply(r#""GenericError""#)), "GenericError");
+        assert_eq!(class_of(&reply(r#""CommandNotFound""#)), "CommandNotFound");
+        assert_eq!(class_of(&reply(r#""Newer""#)), "Newer");
+        assert_eq!(class_of(&reply("null")), "");
+        assert_eq!(class_of(r#"{"id":3,"error":7}"#), "");
         // A reply with both members counts as a refusal, which is safer than a wrong success.
-        assert_eq!(
-            class_of(r#"{"id":3,"return":{},"error":{}}"#),
-            ErrorClass::Other(String::new())
-        );
+        assert_eq!(class_of(r#"{"id":3,"return":{},"error":{}}"#), "");
     }
 
     #[test]
@@ -161,10 +123,7 @@ mod tests {
         let QmpMessage::Event(event) = read(r#"{"event":"NEWER","timestamp":{"seconds":"soon"}}"#) else {
             panic!("no event")
         };
-        assert_eq!(
-            (event.name.as_str(), &event.data, event.at),
-            ("NEWER", &Value::Null, None)
-        );
+        assert_eq!((event.name.as_str(), &event.data), ("NEWER", &Value::Null));
     }
 
     #[test]

@@ -30,22 +30,18 @@
 mod connect;
 mod error;
 mod event;
-mod fds;
 mod handle;
 mod message;
 mod refusal;
-mod schema;
 mod session;
 mod task;
 
 pub use connect::{ConnectError, QmpConnection, connect, connect_oob};
 pub use error::{CloseReason, QmpError};
-pub use event::{EventTime, EventsError, QmpEvent, QmpEvents};
+pub use event::{EventsError, QmpEvent, QmpEvents};
 pub use handle::Qmp;
 pub(crate) use handle::whole_milliseconds;
-pub use message::Greeting;
-pub use refusal::{ErrorClass, ErrorReply};
-pub use schema::Schema;
+pub use refusal::ErrorReply;
 
 /// Many times the size of `query-qmp-schema` and the biggest queries; a longer line is not QMP.
 pub const MAX_LINE_BYTES: usize = 32 * 1024 * 1024;

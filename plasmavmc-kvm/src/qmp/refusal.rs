@@ -4,35 +4,11 @@ use std::fmt;
 
 use serde_json::Value;
 
-/// The kind of refusal. Peers newer than this code may use others.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ErrorClass {
-    Generic,
-    /// The command does not exist in this peer, or is disabled.
-    CommandNotFound,
-    DeviceNotActive,
-    DeviceNotFound,
-    KvmMissingCap,
-    Other(String),
-}
-
-impl ErrorClass {
-    fn from_name(name: &str) -> Self {
-        match name {
-            "GenericError" => Self::Generic,
-            "CommandNotFound" => Self::CommandNotFound,
-            "DeviceNotActive" => Self::DeviceNotActive,
-            "DeviceNotFound" => Self::DeviceNotFound,
-            "KVMMissingCap" => Self::KvmMissingCap,
-            other => Self::Other(other.to_owned()),
-        }
-    }
-}
-
 /// The peer parsed a command but did not execute it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorReply {
-    pub class: ErrorClass,
+    /// Such as `GenericError`. `CommandNotFound` also means that the command is disabled.
+    pub class: String,
     /// The peer's own error message.
     pub text: String,
 }
@@ -47,7 +23,7 @@ impl ErrorReply {
             None => format!("error without a description: {}", excerpt(error.to_string().as_bytes())),
         };
         Self {
-            class: ErrorClass::from_name(class),
+            class: class.to_owned(),
             text,
         }
     }

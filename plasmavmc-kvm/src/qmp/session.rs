@@ -188,7 +188,7 @@ impl<T> QmpSession<T> {
             match message {
                 QmpMessage::Event(event) => outputs.push(SessionOutput::Event(event)),
                 QmpMessage::Stray(text) => outputs.push(SessionOutput::Stray(text)),
-                QmpMessage::Greeting(_) => outputs.push(SessionOutput::Stray("a second greeting".to_owned())),
+                QmpMessage::Greeting => outputs.push(SessionOutput::Stray("a second greeting".to_owned())),
                 QmpMessage::Reply { id, result } => outputs.push(self.handle_reply(id, result)),
             }
         }

@@ -128,10 +128,6 @@ impl RuntimeDirectory {
         }
     }
 
-    pub fn id(&self) -> VmId {
-        self.id
-    }
-
     /// The working directory for QEMU.
     pub fn path(&self) -> PathBuf {
         self.vms.join(self.id.to_string())
@@ -168,10 +164,8 @@ impl RuntimeDirectory {
     }
 
     pub fn unmark_frozen(&self) -> Result<(), RuntimeError> {
-        match rustix::fs::unlinkat(&self.directory, file::FROZEN, AtFlags::empty()) {
-            Ok(()) | Err(rustix::io::Errno::NOENT) => Ok(()),
-            Err(errno) => Err(io_error("remove", &self.path().join(file::FROZEN))(errno.into())),
-        }
+        self.unlink(file::FROZEN)
+            .map_err(io_error("remove", &self.path().join(file::FROZEN)))
     }
 
     /// Takes the lock, or fails at once if another process holds it.
@@ -228,18 +222,6 @@ impl RuntimeDirectory {
             Ok(())
         };
         write().map_err(io_error("write", &path))
-    }
-
-    /// Reads a file that QEMU created here, and removes it.
-    pub fn take_file(&self, name: &str, limit_bytes: u64) -> Result<Vec<u8>, RuntimeError> {
-        use std::io::Read;
-        let path = self.path().join(name);
-        let mut bytes = Vec::new();
-        self.open_file(name, OFlags::RDONLY)
-            .and_then(|file| file.take(limit_bytes).read_to_end(&mut bytes))
-            .map_err(io_error("read", &path))?;
-        self.unlink(name).map_err(io_error("remove", &path))?;
-        Ok(bytes)
     }
 
     /// Whether the path still leads to this directory.

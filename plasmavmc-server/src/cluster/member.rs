@@ -156,7 +156,7 @@ impl MemberStarter {
         let bound = self
             .raft
             .spawn(task::boxed(async move { transport::bind(&address).await }));
-        let listener = bound.await.map_err(|_| MemberError::ComponentStopped)??.into_inner();
+        let listener = bound.await.map_err(|_| MemberError::ComponentStopped)??;
         let options = NodeOptions {
             directory: self.config.directories.chainfire.clone(),
             name: self.identity.name.to_string(),

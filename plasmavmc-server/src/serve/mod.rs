@@ -127,12 +127,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         store_metrics,
         stop: streams.clone(),
     };
-    let clients = serve_clients(
-        listener.into_inner(),
-        enrolment.accept_mode(),
-        port.router()?,
-        streams.clone(),
-    );
+    let clients = serve_clients(listener, enrolment.accept_mode(), port.router()?, streams.clone());
     let clients = task::spawn(clients.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),

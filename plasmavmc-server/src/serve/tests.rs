@@ -1,8 +1,7 @@
 //! The client port with real connections, and a store of one member behind it.
 
-use chainfire::kv::{Op, RangeQuery, Txn};
 use chainfire::proto::kv_client::KvClient;
-use chainfire::proto::{PutRequest, RangeRequest, TxnRequest};
+use chainfire::proto::{DeleteRequest, Op, PutRequest, RangeRequest, TxnRequest, op};
 use plasmavmc_proto::api::ListVmsRequest;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -102,11 +101,21 @@ impl Port {
 async fn the_store_is_read_on_the_client_port_and_never_written() {
     let port = Port::of_a_new_cluster().await;
     let mut store = KvClient::connect(format!("http://{}", port.address)).await.unwrap();
-    let all = RangeRequest::from(RangeQuery::prefix("/"));
+    let all = RangeRequest {
+        prefix: "/".into(),
+        ..RangeRequest::default()
+    };
     let before = store.range(all.clone()).await.unwrap().into_inner().kvs.len();
     assert!(before >= 2);
-    let delete_all = Txn::default().then(Op::DeletePrefix { prefix: "/".into() });
-    assert!(store.txn(TxnRequest::from(delete_all)).await.is_err());
+    let delete_all = op::Op::Delete(DeleteRequest {
+        key: "/".into(),
+        prefix: true,
+    });
+    let txn = TxnRequest {
+        success: vec![Op { op: Some(delete_all) }],
+        ..TxnRequest::default()
+    };
+    assert!(store.txn(txn).await.is_err());
     let put = PutRequest {
         key: "/cluster/config".into(),
         value: "".into(),

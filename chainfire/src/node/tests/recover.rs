@@ -163,7 +163,10 @@ async fn a_restored_backup_goes_on_and_takes_members_in() {
 
     let (restored, joined) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let addresses = [free_address(), free_address()];
-    crate::backup::restore(&backup, restored.path(), "restored", &addresses[0]).expect("restored");
+    ClusterRecovery::from_backup(&backup, restored.path())
+        .expect("a backup")
+        .recover("restored", &addresses[0], BTreeMap::new())
+        .expect("restored");
     let join = StartMode::Join {
         via: vec![addresses[0].clone()],
         as_learner: false,

@@ -22,7 +22,11 @@ use crate::kv::{
 use crate::proto;
 use crate::proto::kv_client::KvClient;
 use crate::transport::{AddressError, ConnectOptions};
-use crate::wire::{CallKind, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, get_request};
+use crate::wire::{CallKind, MAX_REQUEST_BYTES};
+
+/// The maximum size of a response. Deleting a whole prefix is one revision and therefore one watch message, however
+/// many keys there were: this limit protects against nonsense and is not a limit of the store.
+const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
 /// The timeouts of a client.
 #[derive(Debug, Clone)]
@@ -94,7 +98,10 @@ fn check_request_size(request: &impl Message) -> Result<(), KvError> {
 #[async_trait]
 impl Kv for Client {
     async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
-        let request = get_request(key, consistency);
+        let request = proto::GetRequest {
+            key,
+            stale: consistency == Consistency::Stale,
+        };
         check_request_size(&request)?;
         let response = self
             .call(CallKind::Read, |channel| {

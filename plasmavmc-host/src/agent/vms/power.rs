@@ -149,9 +149,7 @@ async fn ping_agent(machine: &Machine, policy: AgentPolicy, action: MachineActio
         return Ok(());
     }
     let health = machine.agent().ping(AGENT_TIMEOUT).await;
-    health
-        .map(drop)
-        .map_err(|source| MachineError::AgentUnresponsive { action, source })
+    health.map_err(|source| MachineError::AgentUnresponsive { action, source })
 }
 
 async fn check_can_shut_down(

@@ -45,7 +45,7 @@ fn find_machine(local: &LocalNode, reference: &str) -> Result<(VmId, Machine), A
 /// Makes sure within two seconds that the agent answers, before anything is asked of it.
 async fn ping_agent(machine: &Machine) -> Result<(), ApiError> {
     let health = machine.agent().ping(AGENT_TIMEOUT).await;
-    health.map(drop).map_err(|error| agent_error(machine, &error))
+    health.map_err(|error| agent_error(machine, &error))
 }
 
 /// Converts an agent error into an API error.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::super::refusal::ErrorClass;
 use super::*;
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -278,7 +277,7 @@ impl World {
                     match outcome {
                         QmpOutcome::Answered(Ok(value)) => assert_eq!(value, json!(token), "another's answer"),
                         QmpOutcome::Answered(Err(refusal)) => {
-                            assert_eq!(refusal.class, ErrorClass::Other("Invented".to_owned()));
+                            assert_eq!(refusal.class, "Invented");
                             assert_eq!(refusal.text, token.to_string(), "another's refusal");
                         }
                         QmpOutcome::NotSent | QmpOutcome::TimedOut => {}

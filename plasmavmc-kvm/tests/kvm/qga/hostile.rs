@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use plasmavmc_kvm::qga::{ExecExit, GuestExec, QgaError, ShutdownMode, ShutdownReply};
-use plasmavmc_kvm::qmp::ErrorClass;
+use plasmavmc_kvm::qga::{ExecExit, GuestExec, QgaError};
 use serde_json::{Value, json};
 
 use super::scene::{SHORT, SOON, Scene};
@@ -51,10 +50,7 @@ async fn a_program_that_was_started_is_never_said_not_to_have_been() {
     let exec = GuestExec::new("/bin/true");
     let (outcome, ()) = tokio::join!(scene.agent.exec(&exec, Duration::from_millis(400)), agent_that_dies);
     let error = outcome.unwrap_err();
-    assert!(
-        matches!(error, QgaError::StillRunning { pid: 7, .. }) && error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(error, QgaError::StillRunning { pid: 7, .. }), "{error}");
 
     let agent_that_forgot = async {
         guest.serve_sync_until_command().await;
@@ -67,10 +63,7 @@ async fn a_program_that_was_started_is_never_said_not_to_have_been() {
     };
     let (outcome, ()) = tokio::join!(scene.agent.exec(&exec, SOON), agent_that_forgot);
     let error = outcome.unwrap_err();
-    assert!(
-        matches!(error, QgaError::ResultUnknown { pid: 8, .. }) && error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(error, QgaError::ResultUnknown { pid: 8, .. }), "{error}");
 }
 
 #[tokio::test]
@@ -85,7 +78,6 @@ async fn an_open_port_without_an_agent_is_not_taken_for_one_and_gets_no_command(
         error.to_string(),
         "the guest agent of web-1 did not respond within 0.15 s; check that qemu-guest-agent is running in the guest"
     );
-    assert!(!error.may_have_executed());
     let good = async {
         // Only syncs are in the port of a guest whose agent starts now.
         let command = guest.serve_sync_until_command().await;
@@ -103,10 +95,7 @@ async fn a_late_answer_is_not_given_to_the_next_command() {
     let slow = async { guest.serve_sync_until_command().await };
     let (answer, _) = tokio::join!(scene.ping(), slow);
     let error = answer.unwrap_err();
-    assert!(
-        matches!(error, QgaError::TimedOut { .. }) && error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(error, QgaError::TimedOut { .. }), "{error}");
     guest.send("{\"return\": \"late\"}\n{\"return\": \"doubled\"}\n").await;
     scene.assert_next_good_command_works(&mut guest).await;
     // And one that comes between the next sync and its echo.
@@ -186,7 +175,7 @@ async fn refusals_of_every_class_are_refusals() {
         let (answer, ()) = tokio::join!(scene.agent.execute_raw("x", json!({}), SOON), refuse);
         match answer.unwrap_err() {
             QgaError::Unsupported { refusal, .. } if unsupported => {
-                assert_eq!(refusal.class, ErrorClass::CommandNotFound);
+                assert_eq!(refusal.class, "CommandNotFound");
             }
             QgaError::Refused { refusal, .. } if !unsupported => assert_eq!(refusal.text, "no"),
             other => panic!("{class}: {other}"),
@@ -205,10 +194,7 @@ async fn a_connection_that_breaks_ends_the_command_and_the_next_one_works() {
     };
     let (answer, mut guest) = tokio::join!(scene.agent.execute_raw("x", json!({}), SOON), breaks);
     let error = answer.unwrap_err();
-    assert!(
-        matches!(error, QgaError::Interrupted { .. }) && error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(error, QgaError::Interrupted { .. }), "{error}");
     guest.send("lf\"}\n").await;
     scene.assert_next_good_command_works(&mut guest).await;
 }
@@ -237,8 +223,9 @@ async fn a_shutdown_is_accepted_refused_or_met_with_silence() {
         let sync = guest.line().await;
         guest.echo(&sync).await;
     };
-    let (answer, ()) = tokio::join!(scene.agent.shutdown(ShutdownMode::PowerDown, SOON), accept);
-    assert_eq!(answer.unwrap(), ShutdownReply::Accepted);
+    let shutdown = tokio::time::timeout(SOON, scene.agent.shutdown(2 * SOON));
+    let (answer, ()) = tokio::join!(shutdown, accept);
+    answer.expect("the echo confirms it").unwrap();
 
     let refuse = async {
         guest.serve_sync_until_command().await;
@@ -248,13 +235,13 @@ async fn a_shutdown_is_accepted_refused_or_met_with_silence() {
         let sync = guest.line().await;
         guest.echo(&sync).await;
     };
-    let (answer, ()) = tokio::join!(scene.agent.shutdown(ShutdownMode::Halt, SOON), refuse);
+    let (answer, ()) = tokio::join!(scene.agent.shutdown(SOON), refuse);
     assert!(matches!(answer.unwrap_err(), QgaError::Refused { .. }));
 
     let silent = async { guest.serve_sync_until_command().await };
-    let (answer, command) = tokio::join!(scene.agent.shutdown(ShutdownMode::Reboot, SHORT), silent);
-    assert_eq!(answer.unwrap(), ShutdownReply::NoResponse);
-    assert_eq!(command["arguments"]["mode"], "reboot");
+    let (answer, command) = tokio::join!(scene.agent.shutdown(SHORT), silent);
+    answer.unwrap();
+    assert_eq!(command["arguments"]["mode"], "powerdown");
 }
 
 #[tokio::test]

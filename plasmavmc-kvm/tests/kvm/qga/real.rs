@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::channel::{Channel, ChannelOptions, Console};
-use plasmavmc_kvm::qga::{AgentOptions, ExecExit, FreezeState, GuestExec, QgaClient, QgaError, ShutdownMode};
+use plasmavmc_kvm::qga::{AgentOptions, ExecExit, GuestExec, QgaClient, QgaError};
 use rustix::process::Signal;
 
 use crate::qemu::Qemu;
@@ -68,7 +68,7 @@ impl Guest {
         let start = Instant::now();
         loop {
             match self.agent.ping(SOON).await {
-                Ok(_) => return,
+                Ok(()) => return,
                 Err(error) => assert!(
                     start.elapsed() < BOOT,
                     "{error}; the console said: {}",
@@ -147,7 +147,6 @@ async fn a_real_agent_does_all_that_is_asked_of_it() {
         .unwrap();
     let seconds: u64 = String::from_utf8(date.stdout.bytes).unwrap().trim().parse().unwrap();
     assert!((2_000_000_000..2_000_001_000).contains(&seconds), "{seconds}");
-    assert_eq!(agent.freeze_state(SOON).await.unwrap(), FreezeState::Thawed);
     guest.close().await;
 }
 
@@ -173,11 +172,7 @@ async fn an_agent_is_found_again_after_its_guest_stood_still_and_is_told_to_powe
     guest.qemu.signal(Signal::CONT);
     guest.ready().await;
 
-    guest
-        .agent
-        .shutdown(ShutdownMode::PowerDown, Duration::from_secs(5))
-        .await
-        .unwrap();
+    guest.agent.shutdown(Duration::from_secs(5)).await.unwrap();
     let mut seen = Vec::new();
     while seen.last().is_none_or(|name| name != "SHUTDOWN") {
         let event = tokio::time::timeout(BOOT, connection.events.next())

@@ -37,10 +37,7 @@ async fn a_line_without_end_ends_the_connection_and_not_the_memory() {
     };
     let (answer, ()) = tokio::join!(connection.qmp.execute_raw("query-status", Value::Null, SOON), flood);
     let error = answer.unwrap_err();
-    assert!(
-        matches!(&error, QmpError::Interrupted { .. }) && error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(&error, QmpError::Interrupted { .. }), "{error}");
     let reason = connection.qmp.closed().await;
     assert!(matches!(*reason, CloseReason::NotQmp(_)), "{reason}");
 }

@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use plasmavmc_kvm::qmp::{CloseReason, ConnectError, ErrorClass, EventsError, QmpError, Schema, connect};
+use plasmavmc_kvm::qmp::{CloseReason, ConnectError, EventsError, QmpError, connect};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -24,28 +24,10 @@ fn null_device() -> OwnedFd {
 async fn a_paused_qemu_greets_and_tells_its_state() {
     let qemu = paused();
     let qmp = qemu.connect().await.qmp;
-    assert!(qmp.greeting().version >= (7, 2, 0), "{:?}", qmp.greeting());
     assert_eq!(qmp.peer_pid(), Some(qemu.pid().as_raw_nonzero().get()));
     let status = qmp.execute_raw("query-status", json!({}), SOON).await.unwrap();
     assert_eq!(status["status"], "prelaunch");
     assert_eq!(status["running"], false);
-}
-
-#[tokio::test]
-async fn the_schema_tells_what_this_qemu_understands() {
-    let qemu = paused();
-    let qmp = qemu.connect().await.qmp;
-    let schema = Schema::query(&qmp, SOON).await.unwrap();
-    assert!(schema.has_command("blockdev-add") && !schema.has_command("blockdev-invent"));
-    assert!(schema.has_event("GUEST_PANICKED"));
-    assert!(schema.has_argument("blockdev-add", "cache.direct"));
-    assert!(
-        schema.has_argument("blockdev-add", "backing"),
-        "an argument of a variant"
-    );
-    assert!(!schema.has_argument("blockdev-add", "cache.invented"));
-    assert!(schema.accepts("blockdev-add", "driver", "qcow2"));
-    assert!(!schema.accepts("blockdev-add", "driver", "invented"));
 }
 
 #[tokio::test]
@@ -63,8 +45,10 @@ async fn a_hundred_commands_at_once_get_their_own_answers() {
     for command in commands.collect::<Vec<_>>() {
         let (name, answer) = command.await.unwrap();
         let error = answer.unwrap_err();
-        let refusal = error.refusal().unwrap();
-        assert_eq!(refusal.class, ErrorClass::CommandNotFound);
+        let QmpError::Refused { refusal, .. } = &error else {
+            panic!("{error}")
+        };
+        assert_eq!(refusal.class, "CommandNotFound");
         assert!(refusal.text.contains(&format!("command {name} ")), "{refusal}");
     }
 }
@@ -110,10 +94,7 @@ async fn a_killed_qemu_is_seen_at_once_and_a_command_to_it_says_why() {
     assert!(matches!(*reason, CloseReason::Eof), "{reason}");
     assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
     let error = qmp.execute_raw("query-status", json!({}), SOON).await.unwrap_err();
-    assert!(
-        matches!(error, QmpError::Closed { .. }) && !error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(error, QmpError::Closed { .. }), "{error}");
 }
 
 #[tokio::test]
@@ -122,10 +103,7 @@ async fn a_stopped_qemu_misses_deadlines_and_its_late_answers_disturb_nobody() {
     let qmp = qemu.connect().await.qmp;
     qemu.stop().await;
     let error = qmp.execute_raw("query-name", json!({}), SHORT).await.unwrap_err();
-    assert!(
-        matches!(error, QmpError::TimedOut { .. }) && error.may_have_executed(),
-        "{error}"
-    );
+    assert!(matches!(error, QmpError::TimedOut { .. }), "{error}");
     // Once the window is full of unanswered commands, it is known that nothing was sent.
     let mut unsent = 0;
     for _ in 0..10 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
-use plasmavmc_tests::lab::machine::{TestHost, disk, micro, paused_spec, wait_for_boot};
+use plasmavmc_tests::lab::machine::{TestHost, disk, micro, wait_for_boot};
 use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName};
 
 use super::{SOON, at_a_place, exec};
@@ -102,15 +102,4 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
         .await?;
     assert!(!has_card().await);
     Ok(())
-}
-
-#[test]
-fn a_picture_of_the_screen_is_a_png() {
-    at_a_place(async |place| {
-        let machine = place.launch(paused_spec("screen")?).await?;
-        let picture = machine.screenshot().await?;
-        assert!(picture.starts_with(b"\x89PNG\r\n"), "{} bytes", picture.len());
-        machine.kill().await?;
-        Ok(())
-    });
 }

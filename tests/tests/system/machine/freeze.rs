@@ -10,10 +10,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::channel::{ConsoleChunk, ConsoleWatcher};
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::qga::FreezeState;
+use plasmavmc_kvm::qga::{QgaClient, QgaError};
 use plasmavmc_tests::lab::machine::{TestHost, disk, disk_dmesg, mentions_fs_recovery, micro, wait_for_boot};
 use plasmavmc_types::{DiskFormat, VmSpec};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use super::{SOON, STOP, at_a_place, cause, exec, until, words};
 
@@ -98,11 +99,11 @@ fn a_freeze_stops_the_writes_and_leaves_the_disk_in_order_and_a_thaw_lets_them_g
         words(&machine, &["count"]).await?;
         words(&machine, &["count-data"]).await?;
         lines.until("data ", 3, "count ").await?;
-        assert_eq!(agent.freeze_state(SOON).await?, FreezeState::Thawed);
+        assert_eq!(freeze_state(agent).await?, "thawed");
         assert!(needs_recovery(&data)?, "a mounted journal is expected to say so");
 
         assert_eq!(agent.freeze(SOON).await?, 1, "file systems");
-        assert_eq!(agent.freeze_state(SOON).await?, FreezeState::Frozen);
+        assert_eq!(freeze_state(agent).await?, "frozen");
         // Writes from before the freeze may be reported after it, but not later than the first ticks.
         lines.until("count ", 5, "data ").await?;
         let written = lines.until("count ", TICKS, "data ").await?;
@@ -111,7 +112,7 @@ fn a_freeze_stops_the_writes_and_leaves_the_disk_in_order_and_a_thaw_lets_them_g
         assert!(!needs_recovery(&data)?);
 
         assert_eq!(agent.thaw(SOON).await?, 1, "file systems");
-        assert_eq!(agent.freeze_state(SOON).await?, FreezeState::Thawed);
+        assert_eq!(freeze_state(agent).await?, "thawed");
         lines.until("data ", 3, "count ").await?;
         machine.stop(STOP).await?;
         assert!(!needs_recovery(&data)?);
@@ -159,4 +160,8 @@ mod slow {
             Ok(())
         });
     }
+}
+
+async fn freeze_state(agent: &QgaClient) -> Result<Value, QgaError> {
+    agent.execute_raw("guest-fsfreeze-status", Value::Null, SOON).await
 }

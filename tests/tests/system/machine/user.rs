@@ -78,7 +78,6 @@ fn a_qemu_of_another_user_works_is_adopted_and_stops() {
                 std::fs::read(place.directory().join("data.raw"))?.starts_with(b"written\n"),
                 "{written:?}"
             );
-            assert!(machine.screenshot().await?.starts_with(b"\x89PNG"));
 
             let boot = boot_id(&machine).await?;
             machine.close().await;

@@ -1,6 +1,7 @@
 //! Members that crash, are missing, or do not respond.
 
 use std::sync::Arc;
+use tonic::transport::server::TcpIncoming;
 
 use futures::StreamExt;
 use tokio::time::Instant;
@@ -44,7 +45,7 @@ async fn where_nobody_listens_nothing_was_changed_and_the_address_is_named() {
 async fn silent_member() -> (String, tokio::task::JoinHandle<()>) {
     let listener = transport::bind("127.0.0.1:0").await.expect("a listener");
     let address = listener.local_addr().expect("an address").to_string();
-    let mut incoming = listener.into_incoming();
+    let mut incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let accepting = tokio::spawn(async move {
         let mut open = Vec::new();
         while let Some(Ok(connection)) = incoming.next().await {

@@ -6,6 +6,7 @@ mod watches;
 
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::transport::server::TcpIncoming;
 
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -46,7 +47,10 @@ impl Member {
             bound.send(address).expect("somebody waits for the address");
             let service = KvService::new(kv, token.clone()).into_server();
             let server = tonic::transport::Server::builder().add_service(service);
-            let served = server.serve_with_incoming_shutdown(listener.into_incoming(), token.cancelled_owned());
+            let served = server.serve_with_incoming_shutdown(
+                TcpIncoming::from(listener).with_nodelay(Some(true)),
+                token.cancelled_owned(),
+            );
             served.await.expect("the server ends well");
         });
         let address = address_of_it.recv_timeout(PATIENCE).expect("the server starts");
