@@ -39,10 +39,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let services = tonic_prost_build::configure()
         .build_transport(false)
         .service_generator();
+    let messages = descriptors.file.iter().flat_map(|file| &file.message_type);
+    let idempotent = messages.filter(|message| message.field.iter().any(|field| field.name() == "request_id"));
+    let idempotent = idempotent.map(|message| message.name().to_owned()).collect();
     let mut config = Config::new();
     config
         .btree_map(["."])
-        .service_generator(Box::new(RouteGenerator(services)));
+        .service_generator(Box::new(RouteGenerator { services, idempotent }));
     config.compile_fds(descriptors)?;
     Ok(())
 }
@@ -50,11 +53,44 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Adds a function `add_NAME` to what tonic writes for a service. It takes any implementation as a trait object, whose
 /// streams are boxed. So tonic's generic code for every method is compiled once, in this crate, and not again whenever
 /// the implementation changes.
-struct RouteGenerator(Box<dyn ServiceGenerator>);
+struct RouteGenerator {
+    services: Box<dyn ServiceGenerator>,
+    /// The messages that have a request ID.
+    idempotent: Vec<String>,
+}
+
+/// These methods share their request type with another method, which is the one that the type stands for.
+const SECONDARY_METHODS: [&str; 2] = ["InstallPackage", "PreviewVmUpdate"];
+
+impl RouteGenerator {
+    /// Implements `UnaryCall` or `StreamingCall` for the requests of a service.
+    fn generate_calls(&self, service: &Service, code: &mut String) {
+        for method in &service.methods {
+            let (name, input, output) = (&method.proto_name, &method.input_type, &method.output_type);
+            if method.client_streaming || SECONDARY_METHODS.contains(&name.as_str()) {
+                continue;
+            }
+            let path = format!("/{}.{}/{name}", service.package, service.proto_name);
+            let (call, response) = match method.server_streaming {
+                true => ("StreamingCall", "Item"),
+                false => ("UnaryCall", "Answer"),
+            };
+            *code += &format!("impl crate::{call} for {input} {{");
+            *code += &format!("type {response} = {output}; const PATH: &'static str = {path:?};");
+            if !method.server_streaming && self.idempotent.contains(input) {
+                *code += "fn request_id(&self) -> Option<&str> { Some(&self.request_id) }";
+            }
+            *code += "}\n";
+        }
+    }
+}
 
 impl ServiceGenerator for RouteGenerator {
     fn generate(&mut self, service: Service, code: &mut String) {
-        self.0.generate(service.clone(), code);
+        self.services.generate(service.clone(), code);
+        if service.package == "plasmavmc" {
+            self.generate_calls(&service, code);
+        }
         let name = &service.name;
         let mut snake_name = String::new();
         for letter in name.chars() {

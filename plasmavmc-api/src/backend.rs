@@ -169,10 +169,9 @@ impl Backend {
 
     /// Finds the VM that the caller names, if the caller sees it.
     pub fn find_vm(&self, view: &ClusterView, text: &str) -> Result<VmId, ApiError> {
-        let reference: VmRef = text.parse().map_err(|invalid: ValidationError| ApiError::Field {
-            field: "id".to_owned(),
-            problem: format!("must be a VM name or ID: {invalid}"),
-        })?;
+        let reference: VmRef = text
+            .parse()
+            .map_err(|invalid: ValidationError| ApiError::field("id", format!("must be a VM name or ID: {invalid}")))?;
         let found = view.find_vm(&reference).filter(|vm| self.scope.can_see(view, *vm));
         found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))
     }
@@ -202,11 +201,6 @@ impl Backend {
     pub fn read_with_heartbeats<R>(&self, read: impl FnOnce(&ClusterView, &HeartbeatAges) -> R) -> R {
         self.cache
             .read_with_heartbeats(Instant::now(), |view, heartbeat_ages| read(view, &heartbeat_ages))
-    }
-
-    /// Reads the cache for responses that might reveal other VMs: see [`Scope::told`].
-    pub fn read_scoped<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
-        self.cache.read(|view| read(&self.scope.redacted_view(view)))
     }
 
     /// [`Store::wait_for`], until the streams of this server end.

@@ -87,9 +87,9 @@ pub async fn first_message(input: &mut Streaming<ConnectRequest>) -> Result<(Con
     };
     match u16::try_from(port) {
         Ok(port) if port > 0 => Ok((first, ConnectTarget::Port(port))),
-        _ => Err(ApiError::Field {
-            field: "port".to_owned(),
-            problem: format!("must be between 1 and 65535, not {port}"),
-        }),
+        _ => Err(ApiError::field(
+            "port",
+            format!("must be between 1 and 65535, not {port}"),
+        )),
     }
 }

@@ -87,6 +87,13 @@ pub struct VmLocation {
     pub client: Option<SocketAddr>,
 }
 
+impl VmLocation {
+    pub fn unreachable(&self, status: &Status) -> ApiError {
+        let (host, why) = (self.host_name.clone(), status.message().to_owned());
+        ApiError::HostUnreachable { host, why }
+    }
+}
+
 /// Locates the VM that a client names, using only this server's cache.
 pub fn locate_cached(backend: &Backend, vm: &str, make_error: MakeError) -> Result<VmLocation, ApiError> {
     backend.cache.read(|view| {
@@ -123,10 +130,7 @@ pub fn no_console(vm: &str, why: &str) -> ApiError {
 
 /// The first message of a client, which names a VM.
 pub async fn first_message<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result<T, ApiError> {
-    let missing = || ApiError::Field {
-        field: "id".to_owned(),
-        problem: "is required: the first message must specify the VM".to_owned(),
-    };
+    let missing = || ApiError::field("id", "is required: the first message must specify the VM");
     match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, input.message()).await {
         Ok(Ok(Some(first))) if !id(&first).is_empty() => Ok(first),
         _ => Err(missing()),
@@ -145,10 +149,6 @@ where
     T: Send + 'static,
     F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
 {
-    let unreachable = |why: String| ApiError::HostUnreachable {
-        host: location.host_name.clone(),
-        why,
-    };
     let output = match member
         .call_host(location.host, location.client, PEER_TIMEOUT, call)
         .await
@@ -160,7 +160,7 @@ where
             return Err(make_error(&location.vm_ref, why.unwrap_or(status.message())));
         }
         Err(status) if !status.details().is_empty() => return Err(status.into()),
-        Err(status) => return Err(unreachable(status.message().to_owned())),
+        Err(status) => return Err(location.unreachable(&status)),
     };
     Ok(forward_output(member, permit, output))
 }

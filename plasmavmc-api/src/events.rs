@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
 use crate::caller::Caller;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult};
 use crate::permits::ClientPermit;
 use crate::visibility::VisibleVms;
 use crate::{Api, find_host, history};
@@ -275,10 +275,7 @@ fn historical_timestamps(changes: &[CacheChange]) -> Vec<u64> {
 impl EventService for Api {
     type WatchEventsStream = BoxStream<'static, EventResult>;
 
-    async fn watch_events(
-        &self,
-        request: Request<WatchEventsRequest>,
-    ) -> Result<Response<Self::WatchEventsStream>, Status> {
+    async fn watch_events(&self, request: Request<WatchEventsRequest>) -> RpcResult<Self::WatchEventsStream> {
         let role = Caller::from_request(&request).role;
         let backend = self.backend(&request)?.with_client(request.remote_addr());
         let events = watch(backend, request.into_inner(), role).await?;

@@ -8,7 +8,6 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::plans::PatchOptions;
-use plasmavmc_proto::api;
 use plasmavmc_proto::api::guest_service_server::GuestService;
 use plasmavmc_proto::api::{
     CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
@@ -21,8 +20,8 @@ use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::console::{VmLocation, first_message, forward_input, forward_output, locate_vm, no_connection};
-use crate::error::ApiError;
-use crate::workflow_call::{OperationResponse, WorkflowCall, select_vms};
+use crate::error::{RpcResult, respond};
+use crate::workflow_call::{WorkflowCall, select_vms};
 use crate::{Api, Member};
 
 pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -42,19 +41,15 @@ pub(super) async fn forward<T, F>(
     call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<T, Status>
 where
-    F: Future<Output = Result<Response<T>, Status>> + Send,
+    F: Future<Output = RpcResult<T>> + Send,
 {
-    let unreachable = |why: &str| ApiError::HostUnreachable {
-        host: location.host_name.clone(),
-        why: why.to_owned(),
-    };
     member
         .call_host(location.host, location.client, timeout, call)
         .await
         .map_err(|status| {
             // Only a server's responses have details. An older version does not implement the call.
             match status.details().is_empty() && status.code() != Code::Unimplemented {
-                true => Status::from(unreachable(status.message())),
+                true => Status::from(location.unreachable(&status)),
                 false => {
                     let details = Bytes::copy_from_slice(status.details());
                     Status::with_details(status.code(), status.message(), details)
@@ -71,8 +66,7 @@ macro_rules! on_its_host {
         let location = locate_vm(&member, &backend, &request.id, no_connection).await?;
         request.id = location.vm.to_string();
         let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
-        let answer = forward(&member, &location, $within, call).await?;
-        Ok(Response::new(answer))
+        respond(forward(&member, &location, $within, call).await)
     }};
 }
 
@@ -97,47 +91,61 @@ macro_rules! streamed_from_its_host {
 
 #[tonic::async_trait]
 impl GuestService for Api {
-    async fn patch_guests(&self, request: Request<PatchGuestsRequest>) -> Result<Response<Operation>, Status> {
-        begin_patch(self, request).await
+    async fn patch_guests(&self, request: Request<PatchGuestsRequest>) -> RpcResult<Operation> {
+        use patch_guests_request::Reboot;
+        let call = WorkflowCall::new(self, "PatchGuests", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let request = &call.request;
+        call.begin(|items, view, _| {
+            let mut checks = Validator::new("request");
+            checks.require_range("parallel", request.parallel, 0..=MAX_PARALLEL);
+            let options = checks.finish(PatchOptions {
+                is_dry_run: request.dry_run,
+                parallel: request.parallel as usize,
+                snapshot: request.snapshot,
+                reboot: match request.reboot() {
+                    Reboot::IfNeeded => RebootPolicy::IfNeeded,
+                    Reboot::Never => RebootPolicy::Never,
+                    Reboot::Always => RebootPolicy::Always,
+                },
+                client_vm: call.backend.find_vm(view, &request.client_vm).ok(),
+            })?;
+            Ok(plans::patch(
+                items,
+                select_vms(&call.backend, view, &request.vms, &request.labels)?,
+                options,
+            ))
+        })
+        .await
     }
 
-    async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
+    async fn check_guest(&self, request: Request<CheckGuestRequest>) -> RpcResult<GuestHealth> {
         on_its_host!(self, request, check_guest, PEER_TIMEOUT)
     }
 
-    async fn repair_guest(
-        &self,
-        request: Request<RepairGuestRequest>,
-    ) -> Result<Response<RepairGuestResponse>, Status> {
+    async fn repair_guest(&self, request: Request<RepairGuestRequest>) -> RpcResult<RepairGuestResponse> {
         on_its_host!(self, request, repair_guest, REPAIR_TIMEOUT)
     }
 
-    async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
+    async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> RpcResult<GuestInfo> {
         on_its_host!(self, request, describe_guest, PEER_TIMEOUT)
     }
 
     type ExecInGuestStream = ResponseStream<ExecInGuestResponse>;
 
-    async fn exec_in_guest(
-        &self,
-        request: Request<ExecInGuestRequest>,
-    ) -> Result<Response<Self::ExecInGuestStream>, Status> {
+    async fn exec_in_guest(&self, request: Request<ExecInGuestRequest>) -> RpcResult<Self::ExecInGuestStream> {
         streamed_from_its_host!(self, request, exec_in_guest)
     }
 
     type ReadGuestFileStream = ResponseStream<ReadGuestFileResponse>;
 
-    async fn read_guest_file(
-        &self,
-        request: Request<ReadGuestFileRequest>,
-    ) -> Result<Response<Self::ReadGuestFileStream>, Status> {
+    async fn read_guest_file(&self, request: Request<ReadGuestFileRequest>) -> RpcResult<Self::ReadGuestFileStream> {
         streamed_from_its_host!(self, request, read_guest_file)
     }
 
     async fn write_guest_file(
         &self,
         request: Request<Streaming<WriteGuestFileRequest>>,
-    ) -> Result<Response<WriteGuestFileResponse>, Status> {
+    ) -> RpcResult<WriteGuestFileResponse> {
         let (member, backend) = (self.member()?, self.backend(&request)?);
         let backend = backend.with_client(request.remote_addr());
         let _permit = backend.console_permit()?;
@@ -157,33 +165,6 @@ impl GuestService for Api {
 }
 
 const MAX_PARALLEL: u32 = 32;
-
-async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> OperationResponse {
-    use patch_guests_request::Reboot;
-    let call = WorkflowCall::new(api, "PatchGuests", request, |it| (&mut it.request_id, &mut it.wait))?;
-    let request = &call.request;
-    call.begin(|items, view, _| {
-        let mut checks = Validator::new("request");
-        checks.require_range("parallel", request.parallel, 0..=MAX_PARALLEL);
-        let options = checks.finish(PatchOptions {
-            is_dry_run: request.dry_run,
-            parallel: request.parallel as usize,
-            snapshot: request.snapshot,
-            reboot: match request.reboot() {
-                Reboot::IfNeeded => RebootPolicy::IfNeeded,
-                Reboot::Never => RebootPolicy::Never,
-                Reboot::Always => RebootPolicy::Always,
-            },
-            client_vm: call.backend.find_vm(view, &request.client_vm).ok(),
-        })?;
-        Ok(plans::patch(
-            items,
-            select_vms(&call.backend, view, &request.vms, &request.labels)?,
-            options,
-        ))
-    })
-    .await
-}
 
 /// Reports the first error of a stream separately. The stream then stalls, because its end would complete a file.
 fn split_error<T: Send + 'static>(input: ResponseStream<T>) -> (ResponseStream<T>, oneshot::Receiver<Status>) {

@@ -21,8 +21,8 @@ use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, 
 use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
-use crate::error::{ApiError, ClusterError};
-use crate::workflow_call::{OperationResponse, WorkflowCall};
+use crate::error::{ApiError, ClusterError, RpcResult, respond};
+use crate::workflow_call::WorkflowCall;
 use crate::{Api, LocalHost, find_host, show};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
@@ -155,8 +155,9 @@ pub(super) async fn set_mode(
             .value
             .with_mode(mode)
             .with_parallel_migrations(migrations);
+        let host = current.record.value.name().to_string();
         match current.record.value.is_witness() && mode != HostMode::Active {
-            true => Err(current.witness_error()),
+            true => Err(ClusterError::HostIsWitness { host }.into()),
             false => Ok(if mode == HostMode::Active {
                 next.with_departure(None)
             } else {
@@ -225,7 +226,8 @@ pub(super) async fn prepare_shutdown(
         if current.record.value.is_witness() {
             return Ok(current.record.value.clone());
         }
-        let session = session.ok_or_else(|| current.offline_error())?;
+        let host = current.record.value.name().to_string();
+        let session = session.ok_or(ClusterError::HostOffline { host })?;
         let instance = session.value.instance;
         let earlier = current.record.value.departure().filter(|it| it.instance == instance);
         let migrate_until_ms = match earlier {
@@ -249,18 +251,6 @@ pub(super) async fn prepare_shutdown(
 struct HostEntries {
     record: Stored<HostRecord>,
     session: Option<Stored<Session>>,
-}
-
-impl HostEntries {
-    fn witness_error(&self) -> ApiError {
-        let host = self.record.value.name().to_string();
-        ClusterError::HostIsWitness { host }.into()
-    }
-
-    fn offline_error(&self) -> ApiError {
-        let host = self.record.value.name().to_string();
-        ClusterError::HostOffline { host }.into()
-    }
 }
 
 /// Writes a new record of a host, decided on its stored data.
@@ -291,28 +281,22 @@ async fn update_record(
 
 #[tonic::async_trait]
 impl HostService for Api {
-    async fn list_hosts(&self, request: Request<ListHostsRequest>) -> Result<Response<ListHostsResponse>, Status> {
-        Ok(Response::new(
-            list(&self.backend(&request)?, request.get_ref().stale).await?,
-        ))
+    async fn list_hosts(&self, request: Request<ListHostsRequest>) -> RpcResult<ListHostsResponse> {
+        respond(list(&self.backend(&request)?, request.get_ref().stale).await)
     }
 
-    async fn get_host(&self, request: Request<GetHostRequest>) -> Result<Response<api::Host>, Status> {
-        Ok(Response::new(
-            get(&self.backend(&request)?, &request.get_ref().id).await?,
-        ))
+    async fn get_host(&self, request: Request<GetHostRequest>) -> RpcResult<api::Host> {
+        respond(get(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
     async fn predict_host_loss(
         &self,
         request: Request<api::PredictHostLossRequest>,
-    ) -> Result<Response<api::PredictHostLossResponse>, Status> {
-        Ok(Response::new(
-            predict_loss(&self.backend(&request)?, &request.get_ref().id).await?,
-        ))
+    ) -> RpcResult<api::PredictHostLossResponse> {
+        respond(predict_loss(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
-    async fn drain_host(&self, request: Request<DrainHostRequest>) -> Result<Response<api::Host>, Status> {
+    async fn drain_host(&self, request: Request<DrainHostRequest>) -> RpcResult<api::Host> {
         let backend = self.backend(&request)?;
         let DrainHostRequest {
             id,
@@ -329,13 +313,10 @@ impl HostService for Api {
             true => HostMode::Maintenance,
             false => HostMode::Draining,
         };
-        Ok(Response::new(set_mode(&backend, &id, mode, migrations).await?))
+        respond(set_mode(&backend, &id, mode, migrations).await)
     }
 
-    async fn prepare_host_shutdown(
-        &self,
-        request: Request<PrepareHostShutdownRequest>,
-    ) -> Result<Response<api::Host>, Status> {
+    async fn prepare_host_shutdown(&self, request: Request<PrepareHostShutdownRequest>) -> RpcResult<api::Host> {
         let (backend, asked) = (self.backend(&request)?, request.into_inner());
         Ok(Response::new(match asked.local {
             true => shut_down_locally(&*self.member()?.local, &asked).await?,
@@ -343,41 +324,26 @@ impl HostService for Api {
         }))
     }
 
-    async fn activate_host(&self, request: Request<ActivateHostRequest>) -> Result<Response<api::Host>, Status> {
+    async fn activate_host(&self, request: Request<ActivateHostRequest>) -> RpcResult<api::Host> {
         let (backend, id) = (self.backend(&request)?, request.into_inner().id);
-        Ok(Response::new(set_mode(&backend, &id, HostMode::Active, 0).await?))
+        respond(set_mode(&backend, &id, HostMode::Active, 0).await)
     }
 
-    async fn plan_balance(
-        &self,
-        request: Request<api::PlanBalanceRequest>,
-    ) -> Result<Response<api::BalancePlan>, Status> {
-        Ok(Response::new(plan_balance(&self.backend(&request)?).await?))
+    async fn plan_balance(&self, request: Request<api::PlanBalanceRequest>) -> RpcResult<api::BalancePlan> {
+        respond(plan_balance(&self.backend(&request)?).await)
     }
 
-    async fn balance_hosts(
-        &self,
-        request: Request<api::BalanceHostsRequest>,
-    ) -> Result<Response<api::Operation>, Status> {
-        begin_balance(self, request).await
+    async fn balance_hosts(&self, request: Request<api::BalanceHostsRequest>) -> RpcResult<api::Operation> {
+        let call = WorkflowCall::new(self, "BalanceHosts", request, |it| (&mut it.request_id, &mut it.wait))?;
+        if call.backend.scope.is_limited() {
+            return Err(ApiError::from(Rejection::needs_full_view("balance the hosts")).into());
+        }
+        call.begin(|items, view, heartbeat_ages| Ok(plans::balance(items, view, heartbeat_ages)))
+            .await
     }
 
-    async fn set_balancing(
-        &self,
-        request: Request<api::SetBalancingRequest>,
-    ) -> Result<Response<api::BalancePlan>, Status> {
+    async fn set_balancing(&self, request: Request<api::SetBalancingRequest>) -> RpcResult<api::BalancePlan> {
         let moves_per_hour = request.get_ref().moves_per_hour;
-        Ok(Response::new(
-            set_balancing(&self.backend(&request)?, moves_per_hour).await?,
-        ))
+        respond(set_balancing(&self.backend(&request)?, moves_per_hour).await)
     }
-}
-
-async fn begin_balance(api: &Api, request: Request<api::BalanceHostsRequest>) -> OperationResponse {
-    let call = WorkflowCall::new(api, "BalanceHosts", request, |it| (&mut it.request_id, &mut it.wait))?;
-    if call.backend.scope.is_limited() {
-        return Err(ApiError::from(Rejection::needs_full_view("balance the hosts")).into());
-    }
-    call.begin(|items, view, heartbeat_ages| Ok(plans::balance(items, view, heartbeat_ages)))
-        .await
 }

@@ -18,11 +18,11 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_store::{Key, Transaction};
 use plasmavmc_types::{DiskLocation, HostId, Image, ImageDigest, ImageName, PoolName, Role, UserName, ValidationError};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 
 use crate::backend::Backend;
 use crate::caller::Caller;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult, respond};
 use crate::{Api, Member};
 
 /// The pool for images whose caller names none.
@@ -78,11 +78,8 @@ pub(super) async fn pull(
     request: PullImageRequest,
 ) -> Result<api::Operation, ApiError> {
     backend.catch_up().await?;
-    let pool = PoolName::new(if request.pool.is_empty() {
-        DEFAULT_POOL
-    } else {
-        &request.pool
-    })?;
+    let pool = Some(request.pool.as_str()).filter(|pool| !pool.is_empty());
+    let pool = PoolName::new(pool.unwrap_or(DEFAULT_POOL))?;
     let host = if member.local.has_pool(&pool) {
         backend.host
     } else {
@@ -100,7 +97,7 @@ async fn forward<F>(
     call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<api::Operation, ApiError>
 where
-    F: Future<Output = Result<Response<api::Operation>, Status>> + Send,
+    F: Future<Output = RpcResult<api::Operation>> + Send,
 {
     let name = member.backend.cache.read(|view| view.host_name(host));
     member
@@ -185,12 +182,11 @@ fn check_url(role: Role, url: &str) -> Result<(), ApiError> {
     let site = url.split_once("://").map_or("", |(_, rest)| rest);
     let site = site.split(['/', '?', '#']).next().unwrap_or_default();
     match site.contains('@') {
-        true => Err(ApiError::Field {
-            field: "url".to_owned(),
-            problem: "must not contain credentials, because they would be visible in the image list: \
-                 download the file yourself and import it"
-                .to_owned(),
-        }),
+        true => Err(ApiError::field(
+            "url",
+            "must not contain credentials, because they would be visible in the image list: \
+                 download the file yourself and import it",
+        )),
         false => Ok(()),
     }
 }
@@ -201,10 +197,10 @@ pub fn check_file_name(name: &str) -> Result<(), ApiError> {
     if name.len() <= MAX_FILE_NAME_BYTES && !name.contains(|c: char| c == '/' || c.is_control()) {
         return Ok(());
     }
-    Err(ApiError::Field {
-        field: "file.source".to_owned(),
-        problem: format!("must be a file name without a directory, at most {MAX_FILE_NAME_BYTES} bytes long"),
-    })
+    Err(ApiError::field(
+        "file.source",
+        format!("must be a file name without a directory, at most {MAX_FILE_NAME_BYTES} bytes long"),
+    ))
 }
 
 pub fn has_other_source(view: &ClusterView, name: &ImageName, source: &str) -> bool {
@@ -242,39 +238,34 @@ pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError
 
 #[tonic::async_trait]
 impl ImageService for Api {
-    async fn list_images(&self, request: Request<ListImagesRequest>) -> Result<Response<ListImagesResponse>, Status> {
-        Ok(Response::new(
-            list(&self.backend(&request)?, request.get_ref().stale).await?,
-        ))
+    async fn list_images(&self, request: Request<ListImagesRequest>) -> RpcResult<ListImagesResponse> {
+        respond(list(&self.backend(&request)?, request.get_ref().stale).await)
     }
 
-    async fn list_offers(&self, _: Request<ListOffersRequest>) -> Result<Response<ListOffersResponse>, Status> {
+    async fn list_offers(&self, _: Request<ListOffersRequest>) -> RpcResult<ListOffersResponse> {
         let offers = self.member()?.local.image_catalogue()?;
         Ok(Response::new(ListOffersResponse { offers }))
     }
 
-    async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<api::Operation>, Status> {
+    async fn pull_image(&self, request: Request<PullImageRequest>) -> RpcResult<api::Operation> {
         let role = Caller::from_request(&request).role;
         check_url(role, &request.get_ref().url)?;
         let backend = self.backend(&request)?;
         let request = with_replace_permission(role, request.into_inner());
-        Ok(Response::new(pull(&*self.member()?, &backend, request).await?))
+        respond(pull(&*self.member()?, &backend, request).await)
     }
 
-    async fn import_image(
-        &self,
-        request: Request<Streaming<ImportImageRequest>>,
-    ) -> Result<Response<api::Operation>, Status> {
+    async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> RpcResult<api::Operation> {
         let role = Caller::from_request(&request).role;
-        Ok(Response::new(
+        respond(
             self.member()?
                 .local
                 .import_image(&self.backend(&request)?, role, request.into_inner())
-                .await?,
-        ))
+                .await,
+        )
     }
 
-    async fn create_image(&self, request: Request<CreateImageRequest>) -> Result<Response<api::Operation>, Status> {
+    async fn create_image(&self, request: Request<CreateImageRequest>) -> RpcResult<api::Operation> {
         let (member, role) = (self.member()?, Caller::from_request(&request).role);
         let backend = self.backend(&request)?;
         let mut request = request.into_inner();
@@ -287,14 +278,10 @@ impl ImageService for Api {
             .read(|view| backend.find_vm(view, &request.vm))?
             .to_string();
         parse_new_name(&request.name).map_err(ApiError::from)?;
-        let created = create::dispatch(&member, &backend, request).await?;
-        Ok(Response::new(created))
+        respond(create::dispatch(&member, &backend, request).await)
     }
 
-    async fn delete_image(
-        &self,
-        request: Request<DeleteImageRequest>,
-    ) -> Result<Response<DeleteImageResponse>, Status> {
+    async fn delete_image(&self, request: Request<DeleteImageRequest>) -> RpcResult<DeleteImageResponse> {
         check_may_delete(Caller::from_request(&request).role, &request.get_ref().name)?;
         delete(&self.backend(&request)?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteImageResponse {}))

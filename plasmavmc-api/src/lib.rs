@@ -238,10 +238,7 @@ impl Api {
 /// Finds the host that a caller names, by id or name.
 pub fn find_host(view: &ClusterView, text: &str) -> Result<HostId, ApiError> {
     if text.is_empty() {
-        return Err(ApiError::Field {
-            field: "id".to_owned(),
-            problem: "is required: specify a host name or ID".to_owned(),
-        });
+        return Err(ApiError::field("id", "is required: specify a host name or ID"));
     }
     let is_known = |id: &HostId| view.hosts.get(id).is_some_and(|host| host.record.is_some());
     let by_id = text.parse::<HostId>().ok().filter(is_known);

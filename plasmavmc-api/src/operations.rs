@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
 use crate::caller::Caller;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult, respond};
 use crate::{Api, show};
 
 const MAX_PAGE_SIZE: u32 = 500;
@@ -33,10 +33,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn parse_id(text: &str) -> Result<OperationId, ApiError> {
     text.parse()
-        .map_err(|invalid: plasmavmc_types::ValidationError| ApiError::Field {
-            field: "id".to_owned(),
-            problem: invalid.to_string(),
-        })
+        .map_err(|invalid: plasmavmc_types::ValidationError| ApiError::field("id", invalid.to_string()))
 }
 
 pub(super) async fn get(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
@@ -124,10 +121,7 @@ fn parse_page_token(token: &str) -> Result<(u64, OperationId), ApiError> {
     let parsed = token
         .split_once('.')
         .and_then(|(at, id)| Some((at.parse().ok()?, id.parse().ok()?)));
-    parsed.ok_or_else(|| ApiError::Field {
-        field: "page_token".to_owned(),
-        problem: "is invalid: omit it to start from the first page".to_owned(),
-    })
+    parsed.ok_or_else(|| ApiError::field("page_token", "is invalid: omit it to start from the first page"))
 }
 
 pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
@@ -248,36 +242,21 @@ async fn stream_updates(
 
 #[tonic::async_trait]
 impl OperationService for Api {
-    async fn get_operation(&self, request: Request<GetOperationRequest>) -> Result<Response<api::Operation>, Status> {
-        Ok(Response::new(
-            get(&self.backend(&request)?, &request.get_ref().id).await?,
-        ))
+    async fn get_operation(&self, request: Request<GetOperationRequest>) -> RpcResult<api::Operation> {
+        respond(get(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
-    async fn list_operations(
-        &self,
-        request: Request<ListOperationsRequest>,
-    ) -> Result<Response<ListOperationsResponse>, Status> {
-        Ok(Response::new(
-            list(&self.backend(&request)?, request.into_inner()).await?,
-        ))
+    async fn list_operations(&self, request: Request<ListOperationsRequest>) -> RpcResult<ListOperationsResponse> {
+        respond(list(&self.backend(&request)?, request.into_inner()).await)
     }
 
-    async fn cancel_operation(
-        &self,
-        request: Request<CancelOperationRequest>,
-    ) -> Result<Response<api::Operation>, Status> {
-        Ok(Response::new(
-            cancel(&self.backend(&request)?, &request.get_ref().id).await?,
-        ))
+    async fn cancel_operation(&self, request: Request<CancelOperationRequest>) -> RpcResult<api::Operation> {
+        respond(cancel(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
     type WatchOperationStream = BoxStream<'static, OperationUpdate>;
 
-    async fn watch_operation(
-        &self,
-        request: Request<GetOperationRequest>,
-    ) -> Result<Response<Self::WatchOperationStream>, Status> {
+    async fn watch_operation(&self, request: Request<GetOperationRequest>) -> RpcResult<Self::WatchOperationStream> {
         let backend = self.backend(&request)?.with_client(request.remote_addr());
         let changes = watch(backend, &request.get_ref().id).await?;
         Ok(Response::new(ReceiverStream::new(changes).boxed()))

@@ -14,10 +14,11 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::node::LayersRequest;
 use plasmavmc_store::peers;
 use plasmavmc_types::{Consistency, DiskTask, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::backups::jobs::submit_for_vm;
 use crate::backups::parse_name;
+use crate::error::{RpcResult, respond};
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Member};
 
@@ -68,30 +69,22 @@ async fn snapshots_by_host(member: &Member, vm: VmId) -> Vec<(String, Vec<String
 
 #[tonic::async_trait]
 impl SnapshotService for Api {
-    async fn create_snapshot(&self, request: Request<CreateSnapshotRequest>) -> Result<Response<Operation>, Status> {
+    async fn create_snapshot(&self, request: Request<CreateSnapshotRequest>) -> RpcResult<Operation> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
         let idempotency_key =
             IdempotencyKey::new("CreateSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         if request.description.len() > MAX_DESCRIPTION_BYTES {
-            let (field, problem) = (
-                "description".to_owned(),
-                format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long"),
-            );
-            return Err(ApiError::Field { field, problem }.into());
+            let problem = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long");
+            return Err(ApiError::field("description", problem).into());
         }
         let work = DiskTask::Snapshot {
             snapshot: parse_name("snapshot", &request.snapshot)?,
             description: request.description,
         };
-        Ok(Response::new(
-            submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await?,
-        ))
+        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
     }
 
-    async fn list_snapshots(
-        &self,
-        request: Request<ListSnapshotsRequest>,
-    ) -> Result<Response<ListSnapshotsResponse>, Status> {
+    async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> RpcResult<ListSnapshotsResponse> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
         let vm = backend
@@ -123,21 +116,16 @@ impl SnapshotService for Api {
         Ok(Response::new(ListSnapshotsResponse { snapshots }))
     }
 
-    async fn revert_snapshot(&self, request: Request<RevertSnapshotRequest>) -> Result<Response<Operation>, Status> {
+    async fn revert_snapshot(&self, request: Request<RevertSnapshotRequest>) -> RpcResult<Operation> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
         let idempotency_key =
             IdempotencyKey::new("RevertSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         let snapshot = parse_name("snapshot", &request.snapshot)?;
         let work = DiskTask::Revert { snapshot };
-        Ok(Response::new(
-            submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await?,
-        ))
+        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
     }
 
-    async fn delete_snapshot(
-        &self,
-        request: Request<DeleteSnapshotRequest>,
-    ) -> Result<Response<DeleteSnapshotResponse>, Status> {
+    async fn delete_snapshot(&self, request: Request<DeleteSnapshotRequest>) -> RpcResult<DeleteSnapshotResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let name = parse_name("snapshot", &request.snapshot)?;
         let delete = |view: &ClusterView| {

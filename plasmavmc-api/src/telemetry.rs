@@ -22,10 +22,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn fetch(member: &Member, backend: &Backend, request: &GetVmTelemetryRequest) -> Result<Telemetry, ApiError> {
     let vm = &request.id;
     let owner = locate_vm(member, backend, vm, no_telemetry).await?;
-    let unreachable = |why: &str| ApiError::HostUnreachable {
-        host: owner.host_name.clone(),
-        why: why.to_owned(),
-    };
     let id = owner.vm.to_string();
     let request = GetVmTelemetryRequest { id, ..*request };
     let answer = member.call_host(owner.host, owner.client, RESPONSE_TIMEOUT, |mut server| async move {
@@ -33,7 +29,7 @@ pub async fn fetch(member: &Member, backend: &Backend, request: &GetVmTelemetryR
     });
     answer.await.map_err(|status| match status.code() {
         Code::FailedPrecondition => agent_not_running(vm),
-        _ => unreachable(status.message()),
+        _ => owner.unreachable(&status),
     })
 }
 

@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use crate::backups::rejection_error;
 use crate::backups::restore::new_record;
+use crate::error::RpcResult;
 use crate::vms::create::parse_new_vm;
 use crate::{Api, ApiError, Backend, find_host};
 
@@ -71,20 +72,17 @@ pub fn admit_import(
         .iter()
         .position(|disk| !disk.backing.is_empty() || disk.kept_from.is_some());
     if let Some(index) = unfit {
-        let (field, problem) = (
-            format!("disks[{index}]"),
-            "cannot use an image or a kept disk, because its data is uploaded by the client".to_owned(),
-        );
-        return Err(ApiError::Field { field, problem });
+        let problem = "cannot use an image or a kept disk, because its data is uploaded by the client";
+        return Err(ApiError::field(format!("disks[{index}]"), problem));
     }
     new_record(view, vm, spec, number)
 }
 
 pub fn parse_vm_id(first: &ImportVmRequest) -> Result<VmId, ApiError> {
-    first.uuid.parse().map_err(|_| ApiError::Field {
-        field: "uuid".to_owned(),
-        problem: format!("must be a UUID, not {:?}", first.uuid),
-    })
+    first
+        .uuid
+        .parse()
+        .map_err(|_| ApiError::field("uuid", format!("must be a UUID, not {:?}", first.uuid)))
 }
 
 impl Api {
@@ -92,9 +90,9 @@ impl Api {
         &self,
         host: HostId,
         call: impl FnOnce(peers::NodeRpcClient) -> F,
-    ) -> Result<Response<TransferStream<T>>, Status>
+    ) -> RpcResult<TransferStream<T>>
     where
-        F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
+        F: Future<Output = RpcResult<Streaming<T>>> + Send,
     {
         Ok(Response::new(
             self.member()?.call_host(host, None, HOST_TIMEOUT, call).await?.boxed(),
@@ -118,10 +116,7 @@ impl TransferService for Api {
     type ImportVmStream = TransferStream<ImportVmResponse>;
     type ExportVmStream = TransferStream<ExportVmResponse>;
 
-    async fn import_vm(
-        &self,
-        request: Request<Streaming<ImportVmRequest>>,
-    ) -> Result<Response<Self::ImportVmStream>, Status> {
+    async fn import_vm(&self, request: Request<Streaming<ImportVmRequest>>) -> RpcResult<Self::ImportVmStream> {
         let (backend, mut input) = (self.backend(&request)?, request.into_inner());
         let mut first = next_message(&mut input).await?;
         if first.uuid.is_empty() {
@@ -136,7 +131,7 @@ impl TransferService for Api {
         .await
     }
 
-    async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
+    async fn export_vm(&self, request: Request<ExportVmRequest>) -> RpcResult<Self::ExportVmStream> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
         let (vm, host) = backend.cache.read(|view| {

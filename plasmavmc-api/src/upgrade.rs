@@ -8,17 +8,17 @@ use chainfire::proto::cluster_server::Cluster as _;
 use futures::future::join_all;
 use futures::{Stream, StreamExt, stream};
 use plasmavmc_core::view::HostView;
-use plasmavmc_proto::api;
 use plasmavmc_proto::api::upgrade_service_server::UpgradeService;
 use plasmavmc_proto::api::{HostPackage, Operation, PackageRequest, SendPackageRequest, UpgradeClusterRequest};
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_store::peers;
 use plasmavmc_types::{HostId, HostUpgrade, UpgradeProgress, WorkAction, WorkflowKind};
 use tokio::time::timeout;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Streaming};
 
 use crate::caller::ReadOnlyMarker;
-use crate::workflow_call::{OperationResponse, WorkflowCall};
+use crate::error::RpcResult;
+use crate::workflow_call::WorkflowCall;
 use crate::{Api, ApiError, Member, find_host};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,10 +33,10 @@ pub async fn open_package_stream(
         .await
         .unwrap_or(Ok(None))?
         .unwrap_or_default();
-    let package = first.package.clone().ok_or_else(|| ApiError::Field {
-        field: "package".to_owned(),
-        problem: "is required in the first message".to_owned(),
-    })?;
+    let package = first
+        .package
+        .clone()
+        .ok_or_else(|| ApiError::field("package", "is required in the first message"))?;
     let rest = chunks.scan((), |(), chunk| ready(chunk.ok()));
     Ok((package, stream::iter([first]).chain(rest)))
 }
@@ -47,9 +47,9 @@ pub async fn call_host<F>(
     host: &str,
     timeout: Duration,
     call: impl FnOnce(peers::NodeRpcClient) -> F,
-) -> Result<Response<HostPackage>, Status>
+) -> RpcResult<HostPackage>
 where
-    F: Future<Output = Result<Response<HostPackage>, Status>> + Send,
+    F: Future<Output = RpcResult<HostPackage>> + Send,
 {
     // The upgrade restarts this server too, and for a moment after that its cache is empty.
     place.backend.catch_up().await?;
@@ -77,26 +77,58 @@ where
 
 #[tonic::async_trait]
 impl UpgradeService for Api {
-    async fn upgrade_cluster(&self, request: Request<UpgradeClusterRequest>) -> Result<Response<Operation>, Status> {
-        begin_upgrade(self, request).await
+    async fn upgrade_cluster(&self, request: Request<UpgradeClusterRequest>) -> RpcResult<Operation> {
+        let call = WorkflowCall::new(self, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let request = &call.request;
+        let peers = peer_statuses(&*self.member()?).await?;
+        call.begin(|mut items, view, _| {
+            let named: BTreeSet<HostId> = request
+                .hosts
+                .iter()
+                .map(|host| find_host(view, host))
+                .collect::<Result<_, _>>()?;
+            let mut hosts: Vec<_> = peers
+                .iter()
+                .filter(|peer| named.is_empty() || named.contains(&peer.host))
+                .collect();
+            // Witnesses first, because nothing runs there. The leader last, so that there is only one election.
+            hosts.sort_by_key(|peer| {
+                (
+                    !view.hosts.get(&peer.host).is_some_and(HostView::is_witness),
+                    peer.is_leader,
+                    view.host_name(peer.host),
+                )
+            });
+            for peer in hosts {
+                items.then(
+                    view.host_name(peer.host),
+                    WorkAction::Upgrade(HostUpgrade {
+                        host: peer.host,
+                        sha256: request.sha256.clone(),
+                        drain: request.drain,
+                        force: request.force,
+                        progress: UpgradeProgress::default(),
+                    }),
+                );
+            }
+            Ok(items.build(WorkflowKind::Upgrade, "the cluster", 1))
+        })
+        .await
     }
 
-    async fn send_package(
-        &self,
-        request: Request<Streaming<SendPackageRequest>>,
-    ) -> Result<Response<HostPackage>, Status> {
+    async fn send_package(&self, request: Request<Streaming<SendPackageRequest>>) -> RpcResult<HostPackage> {
         let (package, chunks) = open_package_stream(request.into_inner()).await?;
         let call = |mut server: peers::NodeRpcClient| async move { server.send_package(chunks).await };
         call_host(&*self.member()?, &package.id, UPLOAD_TIMEOUT, call).await
     }
 
-    async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+    async fn install_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
         let package = request.get_ref().clone();
         let call = |mut server: peers::NodeRpcClient| async move { server.install_package(package).await };
         call_host(&*self.member()?, &request.get_ref().id, RESPONSE_TIMEOUT, call).await
     }
 
-    async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+    async fn get_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
         let package = request.get_ref().clone();
         let call = |mut server: peers::NodeRpcClient| async move { server.get_package(package).await };
         let mut answer = call_host(&*self.member()?, &request.get_ref().id, RESPONSE_TIMEOUT, call).await?;
@@ -143,43 +175,4 @@ pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError>
         }
     });
     Ok(join_all(pings).await)
-}
-
-async fn begin_upgrade(api: &Api, request: Request<api::UpgradeClusterRequest>) -> OperationResponse {
-    let call = WorkflowCall::new(api, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
-    let request = &call.request;
-    let peers = peer_statuses(&*api.member()?).await?;
-    call.begin(|mut items, view, _| {
-        let named: BTreeSet<HostId> = request
-            .hosts
-            .iter()
-            .map(|host| find_host(view, host))
-            .collect::<Result<_, _>>()?;
-        let mut hosts: Vec<_> = peers
-            .iter()
-            .filter(|peer| named.is_empty() || named.contains(&peer.host))
-            .collect();
-        // Witnesses first, because nothing runs there. The leader last, so that there is only one election.
-        hosts.sort_by_key(|peer| {
-            (
-                !view.hosts.get(&peer.host).is_some_and(HostView::is_witness),
-                peer.is_leader,
-                view.host_name(peer.host),
-            )
-        });
-        for peer in hosts {
-            items.then(
-                view.host_name(peer.host),
-                WorkAction::Upgrade(HostUpgrade {
-                    host: peer.host,
-                    sha256: request.sha256.clone(),
-                    drain: request.drain,
-                    force: request.force,
-                    progress: UpgradeProgress::default(),
-                }),
-            );
-        }
-        Ok(items.build(WorkflowKind::Upgrade, "the cluster", 1))
-    })
-    .await
 }

@@ -18,7 +18,7 @@ use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
 use tonic::{Code, Request, Response, Status};
 
 use crate::caller::scope_of;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult, respond};
 use crate::{Api, Member, find_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
@@ -226,20 +226,12 @@ fn find_disk_volume(view: &ClusterView, pool: &str, volume: &str) -> Option<(Vol
 
 #[tonic::async_trait]
 impl VolumeService for Api {
-    async fn list_volumes(
-        &self,
-        request: Request<ListVolumesRequest>,
-    ) -> Result<Response<ListVolumesResponse>, Status> {
+    async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> RpcResult<ListVolumesResponse> {
         let scope = scope_of(&request);
-        Ok(Response::new(
-            list(&*self.member()?, &scope, request.into_inner()).await?,
-        ))
+        respond(list(&*self.member()?, &scope, request.into_inner()).await)
     }
 
-    async fn delete_volume(
-        &self,
-        request: Request<DeleteVolumeRequest>,
-    ) -> Result<Response<DeleteVolumeResponse>, Status> {
+    async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> RpcResult<DeleteVolumeResponse> {
         delete(&*self.member()?, request.into_inner()).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }

@@ -11,15 +11,14 @@ use plasmavmc_proto::api;
 use plasmavmc_store::new_operation_id;
 use plasmavmc_types::{Task, Validator, VmId, Workflow};
 use prost::Message;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::caller::Caller;
+use crate::error::RpcResult;
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, operations};
 
 const MAX_NAMES: usize = 1000;
-
-pub type OperationResponse = Result<Response<api::Operation>, Status>;
 
 pub struct WorkflowCall<T> {
     pub backend: Backend,
@@ -54,7 +53,7 @@ impl<T: Message> WorkflowCall<T> {
     pub async fn begin(
         &self,
         plan: impl Fn(WorkflowBuilder<'_>, &ClusterView, &HeartbeatAges) -> Result<Workflow, ApiError> + Sync,
-    ) -> OperationResponse {
+    ) -> RpcResult<api::Operation> {
         let backend = &self.backend;
         let submitted = backend.engine.submit::<ApiError>(|view, heartbeat_ages, id| {
             if let Some(first) = self.idempotency_key.previous_operation(view, &backend.scope)? {

@@ -12,15 +12,12 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
     let mut request = SetAlertsRequest::default();
     match command {
         AlertCommand::Show => {
-            let alerts = context
-                .client
-                .call("get the alert settings", GetAlertsRequest {})
-                .await?;
-            return context.screen.print_one(&alerts, || format_alerts(&alerts));
+            let alerts = context.call("get the alert settings", GetAlertsRequest {}).await?;
+            return context.print(&alerts, || format_alerts(&alerts));
         }
         AlertCommand::Test => {
-            context.client.call("send a test alert", TestAlertsRequest {}).await?;
-            context.screen.print_note("test alert sent");
+            context.call("send a test alert", TestAlertsRequest {}).await?;
+            context.note("test alert sent");
             return Ok(());
         }
         AlertCommand::Webhook { url } => request.webhook = Some(unless_off(url)),
@@ -37,9 +34,9 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
             });
         }
     }
-    let alerts = context.client.call("update the alert settings", request).await?;
-    context.screen.print_one(&alerts, || format_alerts(&alerts))?;
-    context.screen.print_note("to send a test alert: plasmavmc alert test");
+    let alerts = context.call("update the alert settings", request).await?;
+    context.print(&alerts, || format_alerts(&alerts))?;
+    context.note("to send a test alert: plasmavmc alert test");
     Ok(())
 }
 

@@ -93,7 +93,7 @@ async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Resu
 
 async fn states(context: &Context) -> Result<Vec<BackupState>, Failure> {
     let request = ListBackupStatesRequest::default();
-    Ok(context.client.call("get the backup status", request).await?.states)
+    Ok(context.call("get the backup status", request).await?.states)
 }
 
 async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
@@ -142,7 +142,7 @@ async fn create(
             target: target.to_owned(),
             request_id: context.request_id_for(vm),
         };
-        match context.client.call(&format!("back up vm {vm}"), request).await {
+        match context.call(&format!("back up vm {vm}"), request).await {
             // It has never run.
             Err(Failure::Rejected { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
             started => finish(context, started?, wait).await,
@@ -175,9 +175,7 @@ async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool)
         age(now_ms(), backup.created_at_ms),
         exists(&backup),
     );
-    context
-        .screen
-        .print_note(&format!("backup {id} of {} is {age} old", backup.vm_name));
+    context.note(&format!("backup {id} of {} is {age} old", backup.vm_name));
     Ok((backup, exists))
 }
 
@@ -219,9 +217,7 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
                 ..RestoreBackupRequest::default()
             };
             let started = context.client.call_slow("open the backup", request).await?;
-            context
-                .screen
-                .print_note(&progress::wait_for(context, started).await?.step);
+            context.note(&progress::wait_for(context, started).await?.step);
             fetch_vm(context, "get the VM", &name).await?
         }
         open_already => open_already?,
@@ -238,10 +234,10 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
             id: vm.id.clone(),
             ..StartVmRequest::default()
         };
-        let starting = context.client.call(&format!("start vm {name}"), start).await?;
+        let starting = context.call(&format!("start vm {name}"), start).await?;
         progress::wait_for(context, starting).await?;
     }
-    context.screen.print_note(&format!(
+    context.note(&format!(
         "  browse files:    plasmavmc guest exec {name} -- ls /etc\n  \
          copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
          without agent:   plasmavmc vm console {name}\n  \
@@ -250,7 +246,7 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
     if spec.agent() != AgentPolicy::None {
         wait_for_milestone(context, &name, Milestone::Agent).await?;
     }
-    context.screen.print_one(&vm, || name.clone())
+    context.print(&vm, || name.clone())
 }
 
 fn restored_message(ended: &Operation) -> String {
@@ -260,12 +256,10 @@ fn restored_message(ended: &Operation) -> String {
 async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
     let request = RestoreSettingsRequest { name: target.clone() };
     let answer = context.client.call_slow("restore the settings", request).await?;
-    answer.notes.iter().for_each(|note| context.screen.print_note(note));
+    answer.notes.iter().for_each(|note| context.note(note));
     let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
     for vm in lost {
-        context
-            .screen
-            .print_note(&format!("skipping VM {}: no backup found in this target", vm.name));
+        context.note(&format!("skipping VM {}: no backup found in this target", vm.name));
     }
     let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
         let request = RestoreBackupRequest {
@@ -284,9 +278,7 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
         restore,
     )
     .await?;
-    context
-        .screen
-        .print_note("restore complete: the cluster has all objects in the backups");
+    context.note("restore complete: the cluster has all objects in the backups");
     Ok(())
 }
 

@@ -61,38 +61,29 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
 }
 
 async fn status(context: &Context) -> Result<ClusterStatus, Failure> {
-    context
-        .client
-        .call("get the cluster status", ClusterStatusRequest {})
-        .await
+    context.call("get the cluster status", ClusterStatusRequest {}).await
 }
 
 fn show(context: &Context, status: &ClusterStatus) -> Result<(), Failure> {
-    context
-        .screen
-        .print_one(status, || status_text(status, context.screen.colours))
+    context.print(status, || status_text(status, context.screen.colours))
 }
 
 async fn init(context: &Context) -> Result<(), Failure> {
     let server = context.client.only_server("cluster init")?;
     let status = context
-        .client
         .call(&format!("create a cluster on {server}"), InitRequest {})
         .await?;
     show(context, &wait_for_heartbeats(context, status).await)?;
-    context.screen.print_note(
+    context.note(
         "\n\
              Cluster created.\n\
              Create a VM: plasmavmc vm create web --image debian-12\n\
              Add a host: plasmavmc cluster token",
     );
     // The cluster is founded, also if this fails.
-    let link = context
-        .client
-        .call("create a login link", CreateLoginLinkRequest {})
-        .await;
+    let link = context.call("create a login link", CreateLoginLinkRequest {}).await;
     if let Some(url) = link.iter().flat_map(|link| &link.urls).next() {
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "Web UI: {url}\nThis link works once. 'plasmavmc login --web' prints a new one."
         ));
     }
@@ -106,7 +97,7 @@ async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
     let request = JoinRequest {
         invitation: invitation.to_string(),
     };
-    let status = context.client.call(&doing, request).await;
+    let status = context.call(&doing, request).await;
     let members: Vec<&str> = invitation.servers.iter().map(Address::as_str).collect();
     let status = status.map_err(|failure| with_join_remedies(failure, &members.join(", ")))?;
     show(context, &wait_for_heartbeats(context, status).await)
@@ -153,11 +144,11 @@ async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
         valid_s,
         uses: args.uses,
     };
-    let made = context.client.call("create a token", request).await?;
+    let made = context.call("create a token", request).await?;
     if context.screen.quiet {
         return show::print(&made.invitation);
     }
-    context.screen.print_one(&made, || {
+    context.print(&made, || {
         let hosts = match args.uses {
             1 => "the new host".to_owned(),
             uses => format!("each of {uses} new hosts"),
@@ -174,10 +165,7 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
     let not_written = |error| Failure::io(format!("write {}", file.display()), error);
     let mut backup = PrivateFile::create(file).map_err(not_written)?;
     let doing = "back up the cluster";
-    let broke_off = |why: String| Failure::StreamBroken {
-        action: "the backup".to_owned(),
-        why,
-    };
+    let broke_off = |why: String| Failure::stream_broken("the backup", why);
     let mut parts = context.client.open_stream(doing, BackupRequest {}).await?;
     loop {
         match timeout(BACKUP_IDLE_TIMEOUT, parts.message()).await {
@@ -192,7 +180,7 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
         }
     }
     backup.persist().map_err(not_written)?;
-    context.screen.print_note(&format!(
+    context.note(&format!(
         "saved to {}; to create a new cluster from this file: plasmavmc-server recover",
         file.display()
     ));
@@ -216,10 +204,7 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
         id: args.host.clone(),
         dead: args.dead || args.stolen,
     };
-    let status = context
-        .client
-        .call(&format!("remove host {}", args.host), request)
-        .await?;
+    let status = context.call(&format!("remove host {}", args.host), request).await?;
     show(context, &status)?;
     match args.stolen {
         true => rotate(context).await,
@@ -229,8 +214,8 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
 
 async fn rotate(context: &Context) -> Result<(), Failure> {
     let doing = "replace the cluster key";
-    context.client.call(doing, RotateAuthorityRequest {}).await?;
-    context.screen.print_note(
+    context.call(doing, RotateAuthorityRequest {}).await?;
+    context.note(
         "\n\
          The cluster has a new key, and the old key is no longer valid. Create a new invitation \
          for each remote user: plasmavmc user remove NAME, then plasmavmc user add NAME --role \
@@ -248,11 +233,9 @@ async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure
         freeze_after_ms: args.freeze_after.map(ms).or(scaled(defaults.freeze_after_ms)),
         failover_after_ms: args.failover_after.map(ms).or(scaled(defaults.failover_after_ms)),
     };
-    let answer = context.client.call("change the timings", request).await?;
-    context
-        .screen
-        .print_one(&answer, || timings_table(&answer, context.screen.colours))?;
-    context.screen.print_note(
+    let answer = context.call("change the timings", request).await?;
+    context.print(&answer, || timings_table(&answer, context.screen.colours))?;
+    context.note(
         "\n\
          Each host applies the new timings with its next heartbeat. To see which hosts are \
          pending: plasmavmc cluster status",
@@ -265,10 +248,7 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
     for given in &args.add {
         change.add.extend(keys_from_arg("--add", given)?);
     }
-    let mut known = context
-        .client
-        .call("get the SSH keys", SetSshKeysRequest::default())
-        .await?;
+    let mut known = context.call("get the SSH keys", SetSshKeysRequest::default()).await?;
     for given in &args.remove {
         let is_match = |key: &&String| *key == given || key_comment(key) == Some(given.as_str());
         let before = change.remove.len();
@@ -280,14 +260,12 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
         }
     }
     if change != SetSshKeysRequest::default() {
-        known = context.client.call("change the SSH keys", change).await?;
+        known = context.call("change the SSH keys", change).await?;
     }
     if known.ssh_keys.is_empty() {
-        context
-            .screen
-            .print_note("no SSH keys: new VMs get the keys of the user who creates them");
+        context.note("no SSH keys: new VMs get the keys of the user who creates them");
     }
-    context.screen.print_one(&known, || known.ssh_keys.join("\n"))
+    context.print(&known, || known.ssh_keys.join("\n"))
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use plasmavmc_identity::Invitation;
 use plasmavmc_types::Address;
 
 use crate::args::Global;
-use crate::client::{Client, RESPONSE_TIMEOUT, access_to, parse_server};
+use crate::client::{Client, RESPONSE_TIMEOUT, UnaryCall, access_to, parse_server};
 use crate::failure::Failure;
+use crate::fields::ApiMessage;
 use crate::logins;
 use crate::show::Printer;
 
@@ -58,6 +59,18 @@ impl Context {
             authority: global.authority.clone(),
             request_id: global.request_id.clone(),
         })
+    }
+
+    pub async fn call<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
+        self.client.call(action, request).await
+    }
+
+    pub fn print<M: ApiMessage>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        self.screen.print_one(message, text)
+    }
+
+    pub fn note(&self, text: &str) {
+        self.screen.print_note(text);
     }
 
     /// The request id of the one change that this command makes.

@@ -19,9 +19,7 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     if !args.follow {
         let past = history(context, &args, args.from, HISTORY_IDLE_TIMEOUT).await?;
         if past.is_empty() {
-            context
-                .screen
-                .print_note("no recent events; use -f to follow new events");
+            context.note("no recent events; use -f to follow new events");
         }
         return past.iter().try_for_each(show);
     }
@@ -35,15 +33,14 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
         match follow_resumable(&context.client, "follow the events", from, request, each).await? {
             StreamEnd::Stopped => return Ok(()),
             StreamEnd::Closed => {
-                let why = "the server closed the stream".to_owned();
-                return Err(Failure::StreamBroken {
-                    action: "following the events".to_owned(),
-                    why,
-                });
+                return Err(Failure::stream_broken(
+                    "following the events",
+                    "the server closed the stream",
+                ));
             }
             StreamEnd::Compacted if from == 0 => return Ok(()),
             StreamEnd::Compacted => {
-                context.screen.print_note(&format!(
+                context.note(&format!(
                     "events since revision {from} are no longer available; showing new events:"
                 ));
                 from = 0;
@@ -69,7 +66,6 @@ pub async fn history(
     idle_timeout: Duration,
 ) -> Result<Vec<Event>, Failure> {
     let now = context
-        .client
         .call("get the current revision", ClusterStatusRequest {})
         .await?
         .revision;
@@ -128,11 +124,7 @@ async fn read_history(
             Ok(Ok(Some(event))) => events.push(clear_inherited_time(event)),
             Ok(Err(status)) if status.code() == tonic::Code::OutOfRange => return Ok(StreamEnd::Compacted),
             Ok(Err(status)) => {
-                let why = status.message().to_owned();
-                return Err(Failure::StreamBroken {
-                    action: "reading the events".to_owned(),
-                    why,
-                });
+                return Err(Failure::stream_broken("reading the events", status.message()));
             }
         }
     }

@@ -53,7 +53,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             show(context, &host)?;
             if !no_migrate {
                 let name = &host.name;
-                context.screen.print_note(&format!(
+                context.note(&format!(
                     "\n\
                      {name} is empty. To return it to service: plasmavmc host activate {name}, \
                      then plasmavmc cluster balance"
@@ -79,11 +79,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
 
 pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure> {
     let action = format!("simulate the failure of host {host}");
-    let fates = context
-        .client
-        .call(&action, PredictHostLossRequest { id: host })
-        .await?
-        .vms;
+    let fates = context.call(&action, PredictHostLossRequest { id: host }).await?.vms;
     context
         .screen
         .print_list(&fates, || host_loss_table(&fates, context.screen.colours))
@@ -91,11 +87,7 @@ pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure
 
 pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     let PoolCommand::List { stale } = command;
-    let hosts = context
-        .client
-        .call("list pools", ListHostsRequest { stale })
-        .await?
-        .hosts;
+    let hosts = context.call("list pools", ListHostsRequest { stale }).await?.hosts;
     let mut pools: Vec<Pool> = hosts.into_iter().flat_map(|host| host.pool_places).collect();
     pools.sort_by(|a, b| (&a.name, &a.host).cmp(&(&b.name, &b.host)));
     context
@@ -106,10 +98,7 @@ pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Fa
 /// Waits until the host is empty, if its VMs migrate. Fails if one stays.
 pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host, Failure> {
     let (started, migrates) = (Instant::now(), request.migrations != Some(0));
-    let host = context
-        .client
-        .call(&format!("drain host {}", request.id), request)
-        .await?;
+    let host = context.call(&format!("drain host {}", request.id), request).await?;
     if !migrates {
         return Ok(host);
     }
@@ -132,7 +121,7 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
         return wait_until_empty(context, host, Duration::ZERO).await;
     }
     for vm in &host.leaving {
-        context.screen.print_note(&vm.text);
+        context.note(&vm.text);
     }
     Err(Failure::DrainIncomplete {
         host: host.name,
@@ -167,7 +156,7 @@ async fn prepare_shutdown(
         migrate_ms: Some(u64::try_from(migrate_for.as_millis()).unwrap_or(u64::MAX)),
         local: false,
     };
-    let mut host = match context.client.call(&action, request.clone()).await {
+    let mut host = match context.call(&action, request.clone()).await {
         Err(Failure::NoServerAvailable { .. }) if request.id.is_empty() => {
             return power_off_locally(context, &action, request, (!no_wait).then_some(within)).await;
         }
@@ -199,7 +188,7 @@ async fn power_off_locally(
     let started = Instant::now();
     let mut line = ProgressLine::new(&context.screen);
     let left = loop {
-        let left = context.client.call(action, request.clone()).await?.vms;
+        let left = context.call(action, request.clone()).await?.vms;
         if left == 0 || within.is_none_or(|within| started.elapsed() > within + GRACE_PERIOD) {
             break left;
         }
@@ -207,7 +196,7 @@ async fn power_off_locally(
         sleep(POLL_INTERVAL).await;
     };
     drop(line);
-    context.screen.print_note(&format!(
+    context.note(&format!(
         "the cluster has no quorum, so no VM was moved. A shutdown request was sent to the guests \
          on this host; still running: {left}"
     ));
@@ -242,7 +231,7 @@ async fn warn_about_replicas(context: &Context, host: &str) -> Result<(), Failur
     let all = vms_on(context, "").await?.into_iter();
     let names: Vec<String> = all.filter(needs_it).map(|vm| vm.name).collect();
     if !names.is_empty() {
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "without {host}, these VMs have no replica yet: {}. Replicas are created \
              automatically if another host has capacity: 'plasmavmc vm get VM' shows the progress",
             names.join(", ")
@@ -258,7 +247,7 @@ async fn warn_about_snapshots(context: &Context, host: &str) -> Result<(), Failu
     for vm in vms_on(context, "").await?.into_iter().filter(has_copy) {
         for snapshot in snapshots::fetch_all(context, &vm.name).await? {
             if snapshot.hosts == [host] {
-                context.screen.print_note(&format!(
+                context.note(&format!(
                     "{host} still has the only copy of snapshot {} of VM {}",
                     snapshot.name, vm.name
                 ));
@@ -277,10 +266,7 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
     loop {
         let left = vms_on(context, &host.name).await?.into_iter();
         let left: Vec<String> = left.map(|vm| vm.name).collect();
-        host = context
-            .client
-            .call(&action, GetHostRequest { id: host.id.clone() })
-            .await?;
+        host = context.call(&action, GetHostRequest { id: host.id.clone() }).await?;
         if left.is_empty() && (host.vms == 0 || host.state() == host::State::Fenced) {
             return Ok(host);
         }
@@ -310,23 +296,14 @@ pub async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
         State::Migrating,
         State::Unknown,
     ];
-    let mut request = ListVmsRequest {
+    let request = ListVmsRequest {
         host: host.to_owned(),
         states: live.map(i32::from).to_vec(),
         ..ListVmsRequest::default()
     };
-    let mut vms = Vec::new();
-    loop {
-        let action = format!("list the VMs of host {host}");
-        let page = context.client.call(&action, request.clone()).await?;
-        vms.extend(page.vms);
-        if page.next_page_token.is_empty() {
-            return Ok(vms);
-        }
-        request.page_token = page.next_page_token;
-    }
+    crate::vms::list_pages(context, &format!("list the VMs of host {host}"), request).await
 }
 
 fn show(context: &Context, host: &Host) -> Result<(), Failure> {
-    context.screen.print_one(host, || host_text(host))
+    context.print(host, || host_text(host))
 }

@@ -50,6 +50,7 @@ mod progress;
 mod resume;
 mod run;
 mod show;
+mod transfer;
 mod upgrade;
 mod vms;
 mod volume;

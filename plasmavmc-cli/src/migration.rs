@@ -39,15 +39,12 @@ pub async fn follow_drain(context: &Context, mut host: Host) -> Result<Host, Fai
             false => left,
         });
         tokio::time::sleep(POLL_INTERVAL).await;
-        let next = context
-            .client
-            .call(&action, GetHostRequest { id: host.id.clone() })
-            .await?;
+        let next = context.call(&action, GetHostRequest { id: host.id.clone() }).await?;
         let has_left = |vm: &&&LeavingVm| next.leaving.iter().all(|other| other.vm != vm.vm);
         for vm in moving.iter().filter(has_left) {
             last_progress = Instant::now();
             if let Some(text) = outcome(context, &vm.vm).await {
-                line.print_above(|| context.screen.print_note(&text));
+                line.print_above(|| context.note(&text));
             }
         }
         host = next;
@@ -62,13 +59,7 @@ async fn outcome(context: &Context, vm: &str) -> Option<String> {
         page_size: 1,
         page_token: String::new(),
     };
-    let newest = context
-        .client
-        .call("get the operation", request)
-        .await
-        .ok()?
-        .operations
-        .pop();
+    let newest = context.call("get the operation", request).await.ok()?.operations.pop();
     let ended = progress::wait_silently(context, newest.filter(|it| it.kind == "migrate")?).await;
     Some(ended.map_or_else(|failure| failure.to_string(), |it| format!("{vm}: {}", it.step)))
 }

@@ -24,7 +24,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             if networks.iter().any(|network| !network.cards.is_empty()) {
                 let note = "a VM attached directly to its host's network card cannot reach that host; to \
                      use a bridge instead: sudo plasmavmc-server setup-bridge";
-                context.screen.print_note(note);
+                context.note(note);
             }
             Ok(())
         }
@@ -64,7 +64,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             let action = format!("delete network {name}");
             let request = DeleteNetworkRequest { name: name.clone() };
             client.call(&action, request).await?;
-            context.screen.print_note(&format!("deleted network {name}"));
+            context.note(&format!("deleted network {name}"));
             Ok(())
         }
     }
@@ -72,7 +72,5 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
 
 fn show(context: &Context, network: Network) -> Result<(), Failure> {
     let colours = context.screen.colours;
-    context
-        .screen
-        .print_one(&network, || networks_table(std::slice::from_ref(&network), colours))
+    context.print(&network, || networks_table(std::slice::from_ref(&network), colours))
 }

@@ -15,22 +15,17 @@ pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
     match command {
         OpCommand::List(args) => list(context, args).await,
         OpCommand::Get { id } => {
-            let operation = context
-                .client
-                .call("get the operation", GetOperationRequest { id })
-                .await?;
+            let operation = context.call("get the operation", GetOperationRequest { id }).await?;
             show(context, &operation)
         }
         OpCommand::Cancel { id } => {
             let operation = context
-                .client
                 .call("cancel the operation", CancelOperationRequest { id })
                 .await?;
             show(context, &operation)
         }
         OpCommand::Wait { id } => {
             let operation = context
-                .client
                 .call("wait for the operation", GetOperationRequest { id })
                 .await?;
             let ended = progress::wait_for(context, operation).await?;
@@ -40,16 +35,14 @@ pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
 }
 
 fn show(context: &Context, operation: &Operation) -> Result<(), Failure> {
-    context
-        .screen
-        .print_one(operation, || operation_text(operation, context.screen.now_ms))
+    context.print(operation, || operation_text(operation, context.screen.now_ms))
 }
 
 async fn list(context: &Context, args: OpListArgs) -> Result<(), Failure> {
     let vm = args.vm.unwrap_or_default();
     let operations = fetch_all(context, &vm, args.all, args.limit).await?;
     if operations.is_empty() {
-        context.screen.print_note(if args.all {
+        context.note(if args.all {
             "no operations"
         } else {
             "no operations in progress; --all includes finished operations"
@@ -74,7 +67,7 @@ pub async fn fetch_all(context: &Context, vm: &str, ended: bool, limit: u32) -> 
             page_size: PAGE_SIZE,
             page_token: page_token.clone(),
         };
-        let page = context.client.call("list operations", request).await?;
+        let page = context.call("list operations", request).await?;
         let is_last = page.next_page_token.is_empty() || page.next_page_token == page_token;
         operations.extend(page.operations);
         if is_last || operations.len() >= limit {

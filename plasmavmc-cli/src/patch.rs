@@ -35,9 +35,9 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    let operation = context.client.call("patch guests", request).await?;
+    let operation = context.call("patch guests", request).await?;
     if operation.items.iter().any(|item| item.vm_id == own.id) {
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "this command is running in {}, so that VM is patched last and is not rebooted",
             own.name
         ));
@@ -45,11 +45,7 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
     if args.wait.no_wait {
         return progress::detach(context, &operation);
     }
-    let print = |ended: &Operation| {
-        context
-            .screen
-            .print_one(ended, || table(&ended.items, args.dry_run, context.screen.colours))
-    };
+    let print = |ended: &Operation| context.print(ended, || table(&ended.items, args.dry_run, context.screen.colours));
     let ended = progress::wait_for(context, operation).await;
     if let Err(Failure::Operation { operation }) = &ended {
         print(operation)?;
@@ -58,33 +54,31 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
 }
 
 fn table(items: &[OperationItem], is_dry_run: bool, colours: bool) -> String {
-    let mut table = Table::new(&["VM", "RESULT", "UPDATES", "REBOOT", "NOTE"]);
-    for item in items {
-        let (result, tone) = match (item.state(), item.patch) {
-            (State::Done, None) => ("skipped", CellStyle::Faint),
-            (State::Done, Some(patch)) if patch.updates == 0 && !patch.rebooted => ("up to date", CellStyle::Good),
-            (State::Done, _) if is_dry_run => ("has updates", CellStyle::Warning),
-            (State::Done, _) => ("patched", CellStyle::Good),
-            (State::Failed, _) => ("failed", CellStyle::Bad),
-            (State::Cancelled, _) => ("cancelled", CellStyle::Warning),
-            _ => ("not started", CellStyle::Warning),
-        };
-        let reboot = match item.patch {
+    Table::new(items)
+        .column("VM", |item| &item.subject)
+        .column("RESULT", |item| match (item.state(), item.patch) {
+            (State::Done, None) => Cell::styled("skipped", CellStyle::Faint),
+            (State::Done, Some(patch)) if patch.updates == 0 && !patch.rebooted => {
+                Cell::styled("up to date", CellStyle::Good)
+            }
+            (State::Done, _) if is_dry_run => Cell::styled("has updates", CellStyle::Warning),
+            (State::Done, _) => Cell::styled("patched", CellStyle::Good),
+            (State::Failed, _) => Cell::styled("failed", CellStyle::Bad),
+            (State::Cancelled, _) => Cell::styled("cancelled", CellStyle::Warning),
+            _ => Cell::styled("not started", CellStyle::Warning),
+        })
+        .column("UPDATES", |item| {
+            item.patch.map_or(Cell::from(""), |patch| Cell::number(patch.updates))
+        })
+        .column("REBOOT", |item| match item.patch {
             Some(patch) if patch.rebooted => "done",
             Some(patch) if patch.needs_reboot => "needed",
             _ => "",
-        };
-        let note = item.error.as_ref().map_or(&item.result, |error| &error.message);
-        table.add_row(vec![
-            item.subject.as_str().into(),
-            Cell::styled(result, tone),
-            item.patch
-                .map_or_else(|| "".into(), |patch| Cell::number(patch.updates)),
-            reboot.into(),
-            note.as_str().into(),
-        ]);
-    }
-    table.render(colours)
+        })
+        .column("NOTE", |item| {
+            item.error.as_ref().map_or(&item.result, |error| &error.message)
+        })
+        .render(colours)
 }
 
 /// Whether this command runs in that VM. Only root may read the id that QEMU gives to the machine.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use plasmavmc_proto::api::operation::State;
-use plasmavmc_proto::api::{GetOperationRequest, Operation, Progress};
+use plasmavmc_proto::api::{GetOperationRequest, Operation};
 
 use crate::args::{Form, WaitArgs};
 use crate::client::is_retryable;
@@ -49,11 +49,11 @@ pub async fn wait_or_detach(
 
 /// Prints how to wait for an operation.
 pub fn detach(context: &Context, operation: &Operation) -> Result<(), Failure> {
-    context.screen.print_note(&format!(
+    context.note(&format!(
         "running in the background; to wait: plasmavmc op wait {}",
         operation.id
     ));
-    context.screen.print_one(operation, || operation.id.clone())
+    context.print(operation, || operation.id.clone())
 }
 
 /// Waits until the operation has succeeded. Any other end is a failure.
@@ -63,14 +63,7 @@ pub async fn wait_for(context: &Context, operation: Operation) -> Result<Operati
 
 /// Like `wait_for`, but shows no progress. Used for one of several operations.
 pub async fn wait_silently(context: &Context, operation: Operation) -> Result<Operation, Failure> {
-    let line = ProgressLine {
-        spinner: None,
-        template: "",
-        is_enabled: false,
-        last_message: String::new(),
-        reported_items: BTreeSet::new(),
-    };
-    wait_with_line(context, operation, line).await
+    wait_with_line(context, operation, ProgressLine::default()).await
 }
 
 async fn wait_with_line(context: &Context, operation: Operation, mut line: ProgressLine) -> Result<Operation, Failure> {
@@ -109,7 +102,7 @@ pub async fn interruptible<T>(
         outcome = steps => outcome,
     };
     if matches!(outcome, Err(Failure::Interrupted { .. })) {
-        context.screen.print_note(remains);
+        context.note(remains);
     }
     outcome
 }
@@ -150,10 +143,7 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine)
                         break;
                     }
                     Err(status) => {
-                        return Err(Failure::StreamBroken {
-                            action,
-                            why: status.message().to_owned(),
-                        });
+                        return Err(Failure::stream_broken(action, status.message()));
                     }
                 }
             },
@@ -170,6 +160,7 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine)
 }
 
 /// On a terminal one line that is updated, otherwise a line for every step.
+#[derive(Default)]
 pub struct ProgressLine {
     spinner: Option<ProgressBar>,
     /// The spinner's current template.
@@ -191,7 +182,7 @@ impl ProgressLine {
             last_message: String::new(),
             reported_items: BTreeSet::new(),
         };
-        line.set_progress(Progress::default());
+        line.set_progress(0, 0);
         if let Some(spinner) = &line.spinner {
             spinner.enable_steady_tick(Duration::from_millis(120));
         }
@@ -207,14 +198,15 @@ impl ProgressLine {
         // The caller reports the result.
         if self.spinner.is_some() || !is_finished(operation) {
             self.set_message(step_text(operation));
-            self.set_progress(operation.progress.unwrap_or_default());
+            let progress = operation.progress.unwrap_or_default();
+            self.set_progress(progress.done_bytes, progress.total_bytes);
         }
     }
 
     /// Shows on a terminal how much of the step is done.
-    pub fn set_progress(&mut self, progress: Progress) {
+    pub fn set_progress(&mut self, done_bytes: u64, total_bytes: u64) {
         let Some(spinner) = &self.spinner else { return };
-        let template = match (progress.done_bytes, progress.total_bytes) {
+        let template = match (done_bytes, total_bytes) {
             // It may need several lines to say what a VM waits for.
             (0, 0) => "{spinner} {msg} {elapsed}",
             (_, 0) => "{spinner} {msg} {bytes} {elapsed}",
@@ -227,8 +219,8 @@ impl ProgressLine {
             spinner.set_style(style);
             self.template = template;
         }
-        spinner.set_length(progress.total_bytes);
-        spinner.set_position(progress.done_bytes);
+        spinner.set_length(total_bytes);
+        spinner.set_position(done_bytes);
     }
 
     /// Lets something else print, above the line.

@@ -1,7 +1,5 @@
 //! `plasmavmc cluster upgrade`: sends a package to the hosts, and follows the operation that installs it.
 
-use std::future::ready;
-
 use futures::stream;
 use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::upgrade_service_client::UpgradeServiceClient;
@@ -67,8 +65,8 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    match progress::wait_for(context, context.client.call("upgrade", request).await?).await {
-        Ok(ended) => context.screen.print_one(&ended, || {
+    match progress::wait_for(context, context.call("upgrade", request).await?).await {
+        Ok(ended) => context.print(&ended, || {
             format!("version {version} is running on {}", names.join(", "))
         }),
         Err(failure) => Err(failed_host(context, &failure).await.unwrap_or(failure)),
@@ -84,16 +82,10 @@ async fn failed_host(context: &Context, failure: &Failure) -> Option<Failure> {
         .items
         .iter()
         .find(|item| item.state() != operation::State::Done)?;
-    let host = context
-        .client
-        .call(
-            "get the host",
-            GetHostRequest {
-                id: item.subject.clone(),
-            },
-        )
-        .await
-        .ok()?;
+    let request = GetHostRequest {
+        id: item.subject.clone(),
+    };
+    let host = context.call("get the host", request).await.ok()?;
     Some(Failure::Upgrade {
         is_drained: host.mode() == host::Mode::Draining,
         host: host.name,
@@ -131,7 +123,7 @@ impl PackageUpload<'_> {
     }
 
     async fn get(&self, host: &Host) -> Result<HostPackage, Failure> {
-        self.context.client.call("upgrade", self.request(host)).await
+        self.context.call("upgrade", self.request(host)).await
     }
 
     async fn send(&self, host: &Host, file: &[u8]) -> Result<HostPackage, Failure> {
@@ -151,10 +143,7 @@ impl PackageUpload<'_> {
             });
         let chunks = stream::iter(chunks.collect::<Vec<_>>());
         // The server responds only after the whole file, which exceeds the default call timeout.
-        let channel = self
-            .context
-            .client
-            .try_servers("upgrade", None, |channel, _| ready(Ok(channel)));
+        let channel = self.context.client.connect("upgrade");
         let answer = UpgradeServiceClient::new(channel.await?).send_package(chunks).await;
         Ok(answer
             .map_err(|status| Failure::refused("upgrade", &status))?

@@ -24,7 +24,7 @@ pub async fn run(context: &Context, command: VolumeCommand) -> Result<(), Failur
 }
 
 async fn list(context: &Context, request: ListVolumesRequest) -> Result<(), Failure> {
-    let listed = context.client.call("list volumes", request).await?;
+    let listed = context.call("list volumes", request).await?;
     let (volumes, screen) = (&listed.volumes, &context.screen);
     screen.print_one(&listed, || volumes_table(volumes, screen.colours, screen.now_ms))?;
     if volumes.is_empty() {
@@ -51,8 +51,8 @@ async fn delete(context: &Context, volumes: Vec<(String, String)>, yes: bool) ->
     for (pool, name) in volumes {
         let volume = format!("{pool}/{name}");
         let request = DeleteVolumeRequest { pool, name };
-        context.client.call(&format!("delete volume {volume}"), request).await?;
-        context.screen.print_note(&format!("deleted volume {volume}"));
+        context.call(&format!("delete volume {volume}"), request).await?;
+        context.note(&format!("deleted volume {volume}"));
     }
     Ok(())
 }

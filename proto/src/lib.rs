@@ -30,3 +30,20 @@ pub use api::node;
 
 /// The descriptors of all messages, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// A request with one response. The build script implements this for the public API.
+pub trait UnaryCall: prost::Message + Clone + 'static {
+    type Answer: prost::Message + Default + 'static;
+    const PATH: &'static str;
+
+    /// The ID that makes a retry safe, if the request has one.
+    fn request_id(&self) -> Option<&str> {
+        None
+    }
+}
+
+/// A request with a stream of responses.
+pub trait StreamingCall: prost::Message + Clone + 'static {
+    type Item: prost::Message + Default + 'static;
+    const PATH: &'static str;
+}

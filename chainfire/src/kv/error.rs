@@ -49,3 +49,13 @@ pub enum KvError {
     #[error("internal error: {reason}")]
     Internal { reason: String },
 }
+
+impl KvError {
+    /// Whether the write exceeds a limit, so that no retry can succeed.
+    pub fn is_too_large(&self) -> bool {
+        matches!(
+            self,
+            Self::ValueTooLarge { .. } | Self::TxnTooLarge { .. } | Self::TxnTooManyOps { .. }
+        )
+    }
+}

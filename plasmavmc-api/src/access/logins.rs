@@ -164,15 +164,11 @@ pub async fn set_password(
         password,
         current_password,
     } = request.get_ref();
-    let field = |field: &str, problem: &str| ApiError::Field {
-        field: field.to_owned(),
-        problem: problem.to_owned(),
-    };
     if caller.name != *name && caller.role < Role::Admin {
         return Err(Rejection::needs_admin("set another user's password".to_owned()).into());
     }
     if !password.is_empty() && !PASSWORD_LENGTH.contains(&password.chars().count()) {
-        return Err(field("password", "must have 8 to 256 characters"));
+        return Err(ApiError::field("password", "must have 8 to 256 characters"));
     }
     member.backend.catch_up().await?;
     let unknown = || ApiError::UserNotFound(name.clone());
@@ -187,7 +183,7 @@ pub async fn set_password(
             .await
         {
             Err(ApiError::Browser(BrowserLoginError::WrongPassword)) => {
-                return Err(field("current_password", "is incorrect"));
+                return Err(ApiError::field("current_password", "is incorrect"));
             }
             checked => checked?,
         }

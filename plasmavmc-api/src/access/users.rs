@@ -16,11 +16,11 @@ use plasmavmc_proto::convert::role::role_from_api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction, User};
 use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::access::{authority, logins};
 use crate::caller::Identity;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult, respond};
 use crate::{Api, Member};
 
 fn user_to_api(name: &UserName, user: &User) -> api::User {
@@ -47,10 +47,10 @@ fn limits_to_api(limits: &UserScope) -> api::Limits {
 
 fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError> {
     if role == Role::Admin {
-        return Err(ApiError::Field {
-            field: "only".to_owned(),
-            problem: "cannot be set for an admin: choose the role operator or viewer".to_owned(),
-        });
+        return Err(ApiError::field(
+            "only",
+            "cannot be set for an admin: choose the role operator or viewer",
+        ));
     }
     Ok(UserScope {
         key: LabelKey::new(only.key.as_str())?,
@@ -131,11 +131,11 @@ async fn delete(member: &Member, name: &str) -> Result<(), ApiError> {
 
 #[tonic::async_trait]
 impl UserService for Api {
-    async fn create_user(&self, request: Request<CreateUserRequest>) -> Result<Response<CreateUserResponse>, Status> {
-        Ok(Response::new(create(&*self.member()?, request.get_ref()).await?))
+    async fn create_user(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
+        respond(create(&*self.member()?, request.get_ref()).await)
     }
 
-    async fn list_users(&self, _: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
+    async fn list_users(&self, _: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
         let member = self.member()?;
         let backend = &member.backend;
         backend.catch_up().await?;
@@ -146,12 +146,12 @@ impl UserService for Api {
         Ok(Response::new(ListUsersResponse { users }))
     }
 
-    async fn delete_user(&self, request: Request<DeleteUserRequest>) -> Result<Response<DeleteUserResponse>, Status> {
+    async fn delete_user(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
         delete(&*self.member()?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteUserResponse {}))
     }
 
-    async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
+    async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> RpcResult<WhoAmIResponse> {
         let identity = request.extensions().get::<Identity>().ok_or(ApiError::NotLoggedIn)?;
         let only = match &identity.scope {
             Scope::All => None,
@@ -176,26 +176,20 @@ impl UserService for Api {
         }))
     }
 
-    async fn set_password(
-        &self,
-        request: Request<api::SetPasswordRequest>,
-    ) -> Result<Response<api::SetPasswordResponse>, Status> {
+    async fn set_password(&self, request: Request<api::SetPasswordRequest>) -> RpcResult<api::SetPasswordResponse> {
         logins::set_password(&*self.member()?, &self.passwords, &request).await?;
         Ok(Response::new(api::SetPasswordResponse {}))
     }
 
-    async fn create_login_link(
-        &self,
-        request: Request<api::CreateLoginLinkRequest>,
-    ) -> Result<Response<api::LoginLink>, Status> {
-        Ok(Response::new(logins::create_link(&*self.member()?, &request).await?))
+    async fn create_login_link(&self, request: Request<api::CreateLoginLinkRequest>) -> RpcResult<api::LoginLink> {
+        respond(logins::create_link(&*self.member()?, &request).await)
     }
 
-    async fn log_in(&self, request: Request<api::LogInRequest>) -> Result<Response<api::LogInResponse>, Status> {
+    async fn log_in(&self, request: Request<api::LogInRequest>) -> RpcResult<api::LogInResponse> {
         Ok(logins::log_in(&*self.member()?, &self.passwords, &request).await?)
     }
 
-    async fn log_out(&self, request: Request<api::LogOutRequest>) -> Result<Response<api::LogOutResponse>, Status> {
+    async fn log_out(&self, request: Request<api::LogOutRequest>) -> RpcResult<api::LogOutResponse> {
         Ok(logins::log_out(&*self.member()?, &request).await?)
     }
 }

@@ -10,11 +10,11 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::alert_service_server::AlertService;
 use plasmavmc_proto::api::{GetAlertsRequest, SetAlertsRequest, TestAlertsRequest, TestAlertsResponse};
 use plasmavmc_store::{Alerts, Entry, Key, MailConfig, SingletonId, Transaction};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use self::send::{AlertMessage, deliver, prepare_mail};
 use crate::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult};
 
 fn stored_config(view: &ClusterView) -> Alerts {
     let existing = view.alerts.get(&SingletonId);
@@ -49,10 +49,10 @@ fn alerts_to_api(alerts: Alerts) -> api::Alerts {
 fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
     if let Some(webhook) = request.webhook {
         if !webhook.is_empty() && webhook_origin(&webhook).is_none() {
-            return Err(ApiError::Field {
-                field: "webhook".to_owned(),
-                problem: "must be a URL that starts with https:// or http://".to_owned(),
-            });
+            return Err(ApiError::field(
+                "webhook",
+                "must be a URL that starts with https:// or http://",
+            ));
         }
         alerts.webhook = Some(webhook).filter(|webhook| !webhook.is_empty());
     }
@@ -85,10 +85,7 @@ fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts
         .as_ref()
         .map(|mail| prepare_mail(mail, &AlertMessage::default()))
     {
-        return Err(ApiError::Field {
-            field: format!("mail.{field}"),
-            problem,
-        });
+        return Err(ApiError::field(format!("mail.{field}"), problem));
     }
     if alerts.webhook.is_none() && alerts.mail.is_none() {
         alerts.open.clear();
@@ -99,13 +96,13 @@ fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts
 
 #[tonic::async_trait]
 impl AlertService for Api {
-    async fn get_alerts(&self, request: Request<GetAlertsRequest>) -> Result<Response<api::Alerts>, Status> {
+    async fn get_alerts(&self, request: Request<GetAlertsRequest>) -> RpcResult<api::Alerts> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
         Ok(Response::new(alerts_to_api(backend.cache.read(stored_config))))
     }
 
-    async fn set_alerts(&self, request: Request<SetAlertsRequest>) -> Result<Response<api::Alerts>, Status> {
+    async fn set_alerts(&self, request: Request<SetAlertsRequest>) -> RpcResult<api::Alerts> {
         let backend = self.backend(&request)?;
         let set = backend.change_returning(|view| {
             let next = apply_request(stored_config(view), request.get_ref().clone())?;
@@ -115,7 +112,7 @@ impl AlertService for Api {
         Ok(Response::new(alerts_to_api(set.await?)))
     }
 
-    async fn test_alerts(&self, request: Request<TestAlertsRequest>) -> Result<Response<TestAlertsResponse>, Status> {
+    async fn test_alerts(&self, request: Request<TestAlertsRequest>) -> RpcResult<TestAlertsResponse> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
         let (config, host) = backend

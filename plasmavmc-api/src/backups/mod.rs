@@ -16,7 +16,7 @@ pub mod settings;
 pub mod targets;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_types::{ShortName, ValidationError};
 
 pub use jobs::disk_task;
@@ -24,20 +24,11 @@ pub use jobs::disk_task;
 use crate::ApiError;
 
 pub fn rejection_error(code: Code, reason: &'static str, message: String) -> ApiError {
-    ApiError::Rejected(Rejection {
-        code,
-        reason,
-        message,
-        operation: None,
-        details: Vec::new(),
-    })
+    ApiError::Rejected(rejection(code, reason, message))
 }
 
 pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
-    ShortName::new(text).map_err(|invalid: ValidationError| ApiError::Field {
-        field: field.to_owned(),
-        problem: format!("is an {invalid}"),
-    })
+    ShortName::new(text).map_err(|invalid: ValidationError| ApiError::field(field, format!("is an {invalid}")))
 }
 
 /// Formats a size for messages.

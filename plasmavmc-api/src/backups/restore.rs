@@ -149,8 +149,7 @@ pub async fn begin(
     let key = IdempotencyKey::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
     let (target, saved) = describe(host, backend, &request.target, &request.id).await?;
     if request.temporary && request.new_name.is_empty() {
-        let (field, problem) = ("new_name".to_owned(), "is required for a temporary VM".to_owned());
-        return Err(ApiError::Field { field, problem });
+        return Err(ApiError::field("new_name", "is required for a temporary VM"));
     }
     let (new_id, heartbeat_ages) = (
         VmId::from_uuid(Uuid::new_v4()),

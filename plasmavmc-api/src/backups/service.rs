@@ -17,10 +17,11 @@ use plasmavmc_proto::api::{
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, peers};
 use plasmavmc_types::{Backup, BackupState, DiskTask, RepositoryTask, ShortName, Task, VmId, VmRecord};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::jobs::{submit, submit_for_vm};
 use super::{restore, settings, targets};
+use crate::error::{RpcResult, respond};
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, LocalHost};
 
@@ -96,7 +97,7 @@ impl Api {
     async fn change_backup_settings(
         &self,
         decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
-    ) -> Result<Response<BackupSettings>, Status> {
+    ) -> RpcResult<BackupSettings> {
         let backend = &self.member()?.backend;
         backend.change(|view| decide(view).map(Some)).await?;
         Ok(Response::new(backend.cache.read(targets::settings)))
@@ -105,19 +106,11 @@ impl Api {
 
 #[tonic::async_trait]
 impl BackupService for Api {
-    async fn add_backup_target(
-        &self,
-        request: Request<AddBackupTargetRequest>,
-    ) -> Result<Response<AddBackupTargetResponse>, Status> {
-        Ok(Response::new(
-            targets::add(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await?,
-        ))
+    async fn add_backup_target(&self, request: Request<AddBackupTargetRequest>) -> RpcResult<AddBackupTargetResponse> {
+        respond(targets::add(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await)
     }
 
-    async fn confirm_backup_key(
-        &self,
-        request: Request<ConfirmBackupKeyRequest>,
-    ) -> Result<Response<api::BackupTarget>, Status> {
+    async fn confirm_backup_key(&self, request: Request<ConfirmBackupKeyRequest>) -> RpcResult<api::BackupTarget> {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
         self.change_backup_settings(|view| targets::confirm_key(view, name, key))
             .await?;
@@ -125,18 +118,12 @@ impl BackupService for Api {
         Ok(Response::new(targets::target_to_api(&name, &target)))
     }
 
-    async fn remove_backup_target(
-        &self,
-        request: Request<RemoveBackupTargetRequest>,
-    ) -> Result<Response<BackupSettings>, Status> {
+    async fn remove_backup_target(&self, request: Request<RemoveBackupTargetRequest>) -> RpcResult<BackupSettings> {
         self.change_backup_settings(|view| targets::remove(view, &request.get_ref().name))
             .await
     }
 
-    async fn check_backup_target(
-        &self,
-        request: Request<CheckBackupTargetRequest>,
-    ) -> Result<Response<Operation>, Status> {
+    async fn check_backup_target(&self, request: Request<CheckBackupTargetRequest>) -> RpcResult<Operation> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let choose = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.name)?;
@@ -148,28 +135,20 @@ impl BackupService for Api {
             let host = hosts.min_by_key(|host| *host != backend.host).unwrap_or(backend.host);
             Ok((Task::Repository { target, work }, host))
         };
-        Ok(Response::new(
-            submit(&backend, &IdempotencyKey::new("", "", &())?, choose).await?,
-        ))
+        respond(submit(&backend, &IdempotencyKey::new("", "", &())?, choose).await)
     }
 
-    async fn set_backup_plan(&self, request: Request<api::BackupPlan>) -> Result<Response<BackupSettings>, Status> {
+    async fn set_backup_plan(&self, request: Request<api::BackupPlan>) -> RpcResult<BackupSettings> {
         self.change_backup_settings(|view| targets::set_plan(view, request.get_ref()))
             .await
     }
 
-    async fn delete_backup_plan(
-        &self,
-        request: Request<DeleteBackupPlanRequest>,
-    ) -> Result<Response<BackupSettings>, Status> {
+    async fn delete_backup_plan(&self, request: Request<DeleteBackupPlanRequest>) -> RpcResult<BackupSettings> {
         self.change_backup_settings(|view| targets::delete_plan(view, &request.get_ref().name))
             .await
     }
 
-    async fn get_backup_settings(
-        &self,
-        request: Request<GetBackupSettingsRequest>,
-    ) -> Result<Response<BackupSettings>, Status> {
+    async fn get_backup_settings(&self, request: Request<GetBackupSettingsRequest>) -> RpcResult<BackupSettings> {
         let backend = self.backend(&request)?;
         if backend.scope.is_limited() {
             return Err(ApiError::from(Rejection::needs_full_view("view backup targets and plans")).into());
@@ -181,7 +160,7 @@ impl BackupService for Api {
     async fn list_backup_states(
         &self,
         request: Request<ListBackupStatesRequest>,
-    ) -> Result<Response<ListBackupStatesResponse>, Status> {
+    ) -> RpcResult<ListBackupStatesResponse> {
         let (backend, id) = (self.backend(&request)?, &request.get_ref().id);
         backend.catch_up().await?;
         let mut states: Vec<api::BackupState> = backend.cache.read(|view| {
@@ -203,7 +182,7 @@ impl BackupService for Api {
         Ok(Response::new(ListBackupStatesResponse { states }))
     }
 
-    async fn create_backup(&self, request: Request<CreateBackupRequest>) -> Result<Response<Operation>, Status> {
+    async fn create_backup(&self, request: Request<CreateBackupRequest>) -> RpcResult<Operation> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
         let idempotency_key = IdempotencyKey::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
@@ -211,15 +190,10 @@ impl BackupService for Api {
             backend.scope.require_no_disk_quota(view, "create backups")?;
             Ok(DiskTask::Backup { target, plan: None })
         };
-        Ok(Response::new(
-            submit_for_vm(&backend, (&idempotency_key, &request.id), work).await?,
-        ))
+        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), work).await)
     }
 
-    async fn list_backups(
-        &self,
-        request: Request<ListBackupsRequest>,
-    ) -> Result<Response<ListBackupsResponse>, Status> {
+    async fn list_backups(&self, request: Request<ListBackupsRequest>) -> RpcResult<ListBackupsResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let (target, mut backups) = list(&*self.member()?.local, &backend, &request.target).await?;
         backend.cache.read(|view| {
@@ -249,10 +223,7 @@ impl BackupService for Api {
         Ok(Response::new(ListBackupsResponse { backups }))
     }
 
-    async fn delete_backup(
-        &self,
-        request: Request<DeleteBackupRequest>,
-    ) -> Result<Response<DeleteBackupResponse>, Status> {
+    async fn delete_backup(&self, request: Request<DeleteBackupRequest>) -> RpcResult<DeleteBackupResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let (target, saved) = restore::describe(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
@@ -269,7 +240,7 @@ impl BackupService for Api {
         Ok(Response::new(DeleteBackupResponse {}))
     }
 
-    async fn test_backup(&self, request: Request<TestBackupRequest>) -> Result<Response<Operation>, Status> {
+    async fn test_backup(&self, request: Request<TestBackupRequest>) -> RpcResult<Operation> {
         let (backend, mut request) = (self.backend(&request)?, request.into_inner());
         let idempotency_key = IdempotencyKey::new("TestBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
@@ -278,28 +249,21 @@ impl BackupService for Api {
             backend.scope.require_no_disk_quota(view, "test backups")?;
             Ok(DiskTask::Test { target })
         };
-        Ok(Response::new(
-            submit_for_vm(&backend, (&idempotency_key, &request.id), work).await?,
-        ))
+        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), work).await)
     }
 
-    async fn restore_backup(&self, request: Request<RestoreBackupRequest>) -> Result<Response<Operation>, Status> {
-        Ok(Response::new(
-            restore::begin(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await?,
-        ))
+    async fn restore_backup(&self, request: Request<RestoreBackupRequest>) -> RpcResult<Operation> {
+        respond(restore::begin(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await)
     }
 
-    async fn restore_settings(
-        &self,
-        request: Request<RestoreSettingsRequest>,
-    ) -> Result<Response<RestoreSettingsResponse>, Status> {
-        Ok(Response::new(
+    async fn restore_settings(&self, request: Request<RestoreSettingsRequest>) -> RpcResult<RestoreSettingsResponse> {
+        respond(
             settings::restore(
                 &*self.member()?.local,
                 &self.backend(&request)?,
                 &request.get_ref().name,
             )
-            .await?,
-        ))
+            .await,
+        )
     }
 }

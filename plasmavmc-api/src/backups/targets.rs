@@ -225,26 +225,14 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         monthly: requested.keep_monthly,
         yearly: requested.keep_yearly,
     };
-    for (field, is_right, problem) in [
-        (
-            "every_s",
-            requested.every_s >= MIN_INTERVAL_S,
-            format!("must be at least {MIN_INTERVAL_S} s"),
-        ),
-        (
-            "keep_last",
-            keep != Retention::default(),
-            "or another retention count must be greater than 0".to_owned(),
-        ),
-        (
-            "parallel",
-            requested.parallel <= MAX_CONCURRENCY,
-            format!("must be at most {MAX_CONCURRENCY}"),
-        ),
-    ] {
-        if !is_right {
-            checks.reject(field, problem);
-        }
+    if requested.every_s < MIN_INTERVAL_S {
+        checks.reject("every_s", format!("must be at least {MIN_INTERVAL_S} s"));
+    }
+    if keep == Retention::default() {
+        checks.reject("keep_last", "or another retention count must be greater than 0");
+    }
+    if requested.parallel > MAX_CONCURRENCY {
+        checks.reject("parallel", format!("must be at most {MAX_CONCURRENCY}"));
     }
     let plan = checks.finish(BackupPlan {
         target: target.clone(),

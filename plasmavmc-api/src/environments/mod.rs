@@ -26,12 +26,12 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::{Key, Transaction};
 use plasmavmc_types::{Environment, EnvironmentObject, Role, ShortName};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::Api;
 use crate::backend::Backend;
 use crate::caller::Identity;
-use crate::error::{ApiError, EnvironmentError};
+use crate::error::{ApiError, EnvironmentError, RpcResult, respond};
 use crate::vms::service::redact_spec;
 
 pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, ApiError> {
@@ -133,14 +133,10 @@ impl Api {
 
 #[tonic::async_trait]
 impl EnvironmentService for Api {
-    async fn plan_environment(
-        &self,
-        request: Request<PlanEnvironmentRequest>,
-    ) -> Result<Response<EnvironmentPlan>, Status> {
+    async fn plan_environment(&self, request: Request<PlanEnvironmentRequest>) -> RpcResult<EnvironmentPlan> {
         let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
         let backend = backend.with_client(request.remote_addr());
-        let plan = preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await?;
-        Ok(Response::new(plan))
+        respond(preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await)
     }
 
     type ApplyEnvironmentStream = apply::ApplyStream;
@@ -148,25 +144,24 @@ impl EnvironmentService for Api {
     async fn apply_environment(
         &self,
         request: Request<ApplyEnvironmentRequest>,
-    ) -> Result<Response<Self::ApplyEnvironmentStream>, Status> {
+    ) -> RpcResult<Self::ApplyEnvironmentStream> {
         let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
         let backend = backend.with_client(request.remote_addr());
         let caller = effects.identity.clone();
-        let output = apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await?;
-        Ok(Response::new(output))
+        respond(apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await)
     }
 
     async fn list_environments(
         &self,
         request: Request<ListEnvironmentsRequest>,
-    ) -> Result<Response<ListEnvironmentsResponse>, Status> {
-        Ok(Response::new(list(&self.backend(&request)?).await?))
+    ) -> RpcResult<ListEnvironmentsResponse> {
+        respond(list(&self.backend(&request)?).await)
     }
 
     async fn forget_environment(
         &self,
         request: Request<ForgetEnvironmentRequest>,
-    ) -> Result<Response<ForgetEnvironmentResponse>, Status> {
+    ) -> RpcResult<ForgetEnvironmentResponse> {
         forget(&self.backend(&request)?, &request.get_ref().name).await?;
         Ok(Response::new(ForgetEnvironmentResponse {}))
     }

@@ -194,10 +194,10 @@ pub enum ApiError {
     CannotStoreKey(String),
     #[error("host {0} was removed from the cluster: its certificate is no longer accepted")]
     HostRemoved(HostId),
-    #[error("{0}")]
-    Token(TokenError),
-    #[error("{0}")]
-    Cluster(ClusterError),
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
     #[error("{0}: this is a bug, please report it")]
     Internal(String),
 }
@@ -390,7 +390,18 @@ fn kv_code_and_reason(error: &KvError) -> (Code, &'static str) {
     }
 }
 
+pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
+
+pub fn respond<T>(result: Result<T, impl Into<Status>>) -> RpcResult<T> {
+    result.map(tonic::Response::new).map_err(Into::into)
+}
+
 impl ApiError {
+    pub fn field(field: impl Into<String>, problem: impl Into<String>) -> Self {
+        let (field, problem) = (field.into(), problem.into());
+        Self::Field { field, problem }
+    }
+
     /// The table: code and reason of each error.
     fn code_and_reason(&self) -> (Code, &str) {
         match self {
@@ -631,18 +642,6 @@ impl ApiError {
             },
             answered => answered,
         }
-    }
-}
-
-impl From<TokenError> for ApiError {
-    fn from(error: TokenError) -> Self {
-        ApiError::Token(error)
-    }
-}
-
-impl From<ClusterError> for ApiError {
-    fn from(error: ClusterError) -> Self {
-        ApiError::Cluster(error)
     }
 }
 

@@ -15,11 +15,11 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::convert::network::network_from_api;
 use plasmavmc_store::{Key, SingletonId, Transaction};
 use plasmavmc_types::{InterfaceName, Network, NicNetwork, ShortName, ValidationError};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::Api;
 use crate::backend::Backend;
-use crate::error::ApiError;
+use crate::error::{ApiError, RpcResult, respond};
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListNetworksResponse, ApiError> {
     if !stale {
@@ -123,10 +123,7 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
             let problem = format!(
                 "cannot be set: network {name} is a private (NAT) network, whose bridge is managed automatically"
             );
-            return Err(ApiError::Field {
-                field: "bridge".to_owned(),
-                problem,
-            });
+            return Err(ApiError::field("bridge", problem));
         }
         let mut next = api::Network::from(existing);
         if !request.bridge.is_empty() {
@@ -172,31 +169,21 @@ fn vm_using(view: &ClusterView, network: &ShortName) -> Option<String> {
 
 #[tonic::async_trait]
 impl NetworkService for Api {
-    async fn list_networks(
-        &self,
-        request: Request<ListNetworksRequest>,
-    ) -> Result<Response<ListNetworksResponse>, Status> {
-        Ok(Response::new(
-            list(&self.backend(&request)?, request.get_ref().stale).await?,
-        ))
+    async fn list_networks(&self, request: Request<ListNetworksRequest>) -> RpcResult<ListNetworksResponse> {
+        respond(list(&self.backend(&request)?, request.get_ref().stale).await)
     }
 
-    async fn create_network(&self, request: Request<CreateNetworkRequest>) -> Result<Response<api::Network>, Status> {
+    async fn create_network(&self, request: Request<CreateNetworkRequest>) -> RpcResult<api::Network> {
         let backend = self.backend(&request)?;
         let network = request.into_inner().network.unwrap_or_default();
-        Ok(Response::new(create(&backend, network).await?))
+        respond(create(&backend, network).await)
     }
 
-    async fn update_network(&self, request: Request<UpdateNetworkRequest>) -> Result<Response<api::Network>, Status> {
-        Ok(Response::new(
-            update(&self.backend(&request)?, request.into_inner()).await?,
-        ))
+    async fn update_network(&self, request: Request<UpdateNetworkRequest>) -> RpcResult<api::Network> {
+        respond(update(&self.backend(&request)?, request.into_inner()).await)
     }
 
-    async fn delete_network(
-        &self,
-        request: Request<DeleteNetworkRequest>,
-    ) -> Result<Response<DeleteNetworkResponse>, Status> {
+    async fn delete_network(&self, request: Request<DeleteNetworkRequest>) -> RpcResult<DeleteNetworkResponse> {
         delete(&self.backend(&request)?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteNetworkResponse {}))
     }

@@ -8,6 +8,7 @@ use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
+use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_core::vms::lifecycle::{Rejection, admit, admit_delete};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::{migration, plan, snapshots};
@@ -90,10 +91,10 @@ pub async fn act(
     caller: Caller,
 ) -> Result<api::Operation, ApiError> {
     if order.timeout_s > MAX_TIMEOUT_S {
-        return Err(ApiError::Field {
-            field: "timeout_s".to_owned(),
-            problem: format!("must be at most {MAX_TIMEOUT_S}, not {}", order.timeout_s),
-        });
+        return Err(ApiError::field(
+            "timeout_s",
+            format!("must be at most {MAX_TIMEOUT_S}, not {}", order.timeout_s),
+        ));
     }
     if order.keep_disks && backend.scope.is_limited() {
         return Err(Rejection::needs_full_view("keep the disks when deleting a VM").into());
@@ -206,11 +207,5 @@ fn check_restartable(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), 
         "VM {name} was not stopped because it would fail to start again: its host {}. Fix this first",
         missing.join(", ")
     );
-    Err(Rejection {
-        code: Code::FailedPrecondition,
-        reason: "VM_COULD_NOT_START",
-        message,
-        operation: None,
-        details: Vec::new(),
-    })
+    Err(rejection(Code::FailedPrecondition, "VM_COULD_NOT_START", message))
 }

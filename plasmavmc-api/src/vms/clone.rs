@@ -105,10 +105,7 @@ fn request_from_spec<'a>(
         hash.reveal().clone_into(&mut cloud_init.password_hash);
     }
     for (index, (disk, original)) in cloned.disks.iter_mut().zip(&spec.disks).enumerate() {
-        let refuse = |problem: String| ApiError::Field {
-            field: format!("disks[{index}]"),
-            problem,
-        };
+        let refuse = |problem: String| ApiError::field(format!("disks[{index}]"), problem);
         if original.read_only {
             if is_created_for_vm(original, created) {
                 let (vm, disk) = (&spec.name, &original.name);

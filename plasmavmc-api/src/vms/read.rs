@@ -43,10 +43,10 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
     };
     for (index, state) in request.states.iter().enumerate() {
         if api::vm::State::try_from(*state).is_err() {
-            return Err(ApiError::Field {
-                field: format!("states[{index}]"),
-                problem: format!("must be a valid VM state, not {state}"),
-            });
+            return Err(ApiError::field(
+                format!("states[{index}]"),
+                format!("must be a valid VM state, not {state}"),
+            ));
         }
     }
     if !request.stale {
@@ -108,10 +108,7 @@ fn page_token(number: VmNumber) -> String {
 fn parse_page_token(token: &str) -> Result<VmNumber, ApiError> {
     let number = token.strip_prefix("vmid-").and_then(|number| number.parse().ok());
     let number = number.and_then(|number| VmNumber::new(number).ok());
-    number.ok_or_else(|| ApiError::Field {
-        field: "page_token".to_owned(),
-        problem: "is invalid: omit it to start from the first page".to_owned(),
-    })
+    number.ok_or_else(|| ApiError::field("page_token", "is invalid: omit it to start from the first page"))
 }
 
 pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Result<api::ExplainVmResponse, ApiError> {

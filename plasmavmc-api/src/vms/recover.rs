@@ -31,13 +31,7 @@ pub async fn recover(member: &Member, backend: &Backend, request: api::RecoverVm
 }
 
 fn rejection(reason: &'static str, message: String) -> Rejection {
-    Rejection {
-        code: Code::FailedPrecondition,
-        reason,
-        message,
-        operation: None,
-        details: Vec::new(),
-    }
+    plasmavmc_core::vms::lifecycle::rejection(Code::FailedPrecondition, reason, message)
 }
 
 /// Asks a host for the epoch of its replica files: the record does not show whether they were deleted or restored.

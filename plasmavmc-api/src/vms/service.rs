@@ -1,5 +1,6 @@
 //! The service: translates messages to calls.
 
+use std::mem::take;
 use std::num::NonZeroU64;
 
 use futures::StreamExt;
@@ -22,33 +23,21 @@ use tonic::{Request, Response, Status, Streaming};
 use super::action::{MAX_TIMEOUT_S, VmActionRequest, act};
 use super::{auto_pull, read, recover, update, watch};
 use crate::caller::Caller;
+use crate::error::{RpcResult, respond};
 use crate::requests::IdempotencyKey;
-use crate::workflow_call::{OperationResponse, WorkflowCall, select_vms};
+use crate::workflow_call::{WorkflowCall, select_vms};
 use crate::{Api, ApiError, connect, console, telemetry, vms};
 
 /// Runs a VM action from a request that has the fields `id`, `wait` and `request_id`.
-macro_rules! order {
-    ($self:ident, $request:ident, $method:literal, $kind:expr, $timeout_s:expr, $edit:expr) => {{
+macro_rules! vm_action {
+    ($self:ident, $request:ident, $method:literal, $kind:expr $(, $option:ident)*) => {{
         let (caller, backend) = (Caller::from_request(&$request), $self.backend(&$request)?);
-        let request = $request.into_inner();
-        let mut content = request.clone();
-        content.wait = false;
-        content.request_id.clear();
-        let asked = IdempotencyKey::new($method, &request.request_id, &content)?;
-        let mut order = VmActionRequest::new(request.id.clone(), $kind(&request), request.wait, $timeout_s(&request));
-        $edit(&mut order, &request);
-        Ok(Response::new(act(&backend, order, asked, caller).await?))
+        let mut content = $request.into_inner();
+        let (request_id, wait) = (take(&mut content.request_id), take(&mut content.wait));
+        let key = IdempotencyKey::new($method, &request_id, &content)?;
+        let defaults = VmActionRequest::new(content.id, $kind, wait, 0);
+        respond(act(&backend, VmActionRequest { $($option,)* ..defaults }, key, caller).await)
     }};
-    ($self:ident, $request:ident, $method:literal, $kind:expr, $timeout_s:expr) => {
-        order!(
-            $self,
-            $request,
-            $method,
-            $kind,
-            $timeout_s,
-            |_: &mut VmActionRequest, _: &_| {}
-        )
-    };
 }
 
 pub fn redact_vm(role: Role, vm: &mut Vm) {
@@ -68,24 +57,28 @@ pub fn redact_spec(role: Role, spec: &mut api::VmSpec) {
 
 #[tonic::async_trait]
 impl VmService for Api {
-    async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn create_vm(&self, request: Request<CreateVmRequest>) -> RpcResult<Vm> {
         let caller = Caller::from_request(&request);
-        let vm = auto_pull::create(&*self.member()?, &self.backend(&request)?, request.into_inner(), caller).await?;
-        Ok(Response::new(vm))
+        respond(auto_pull::create(&*self.member()?, &self.backend(&request)?, request.into_inner(), caller).await)
     }
 
-    async fn clone_vm(&self, request: Request<CloneVmRequest>) -> Result<Response<Operation>, Status> {
-        begin_clone(self, request).await
+    async fn clone_vm(&self, request: Request<CloneVmRequest>) -> RpcResult<Operation> {
+        let call = WorkflowCall::new(self, "CloneVm", request, |it| (&mut it.request_id, &mut it.wait))?;
+        call.begin(|items, view, _| vms::clone::plan(items, &call.backend, view, call.caller.role, &call.request))
+            .await
     }
 
-    async fn power_vms(&self, request: Request<api::PowerVmsRequest>) -> Result<Response<Operation>, Status> {
-        begin_power(self, request).await
+    async fn power_vms(&self, request: Request<api::PowerVmsRequest>) -> RpcResult<Operation> {
+        let call = WorkflowCall::new(self, "PowerVms", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let options = power_options(&call.request)?;
+        call.begin(|items, view, _| {
+            let vms = select_vms(&call.backend, view, &call.request.vms, &call.request.labels)?;
+            Ok(plans::power(items, view, vms, &options))
+        })
+        .await
     }
 
-    async fn get_vm_defaults(
-        &self,
-        request: Request<api::GetVmDefaultsRequest>,
-    ) -> Result<Response<api::VmDefaults>, Status> {
+    async fn get_vm_defaults(&self, request: Request<api::GetVmDefaultsRequest>) -> RpcResult<api::VmDefaults> {
         let backend = self.backend(&request)?;
         let defaults = backend.cache.read(|view| backend.scope.vm_defaults(view));
         Ok(Response::new(api::VmDefaults {
@@ -96,7 +89,7 @@ impl VmService for Api {
         }))
     }
 
-    async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn get_vm(&self, request: Request<GetVmRequest>) -> RpcResult<Vm> {
         let role = Caller::from_request(&request).role;
         let mut vm = read::get(&self.backend(&request)?, request.into_inner()).await?;
         redact_vm(role, &mut vm);
@@ -105,7 +98,7 @@ impl VmService for Api {
         Ok(Response::new(vm))
     }
 
-    async fn list_vms(&self, request: Request<ListVmsRequest>) -> Result<Response<ListVmsResponse>, Status> {
+    async fn list_vms(&self, request: Request<ListVmsRequest>) -> RpcResult<ListVmsResponse> {
         let role = Caller::from_request(&request).role;
         let mut answer = read::list(&self.backend(&request)?, request.into_inner()).await?;
         for vm in &mut answer.vms {
@@ -114,113 +107,79 @@ impl VmService for Api {
         Ok(Response::new(answer))
     }
 
-    async fn update_vm(&self, request: Request<UpdateVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn update_vm(&self, request: Request<UpdateVmRequest>) -> RpcResult<Vm> {
         let caller = Caller::from_request(&request);
-        let vm = update::update(&self.backend(&request)?, request.into_inner(), caller).await?;
-        Ok(Response::new(vm))
+        respond(update::update(&self.backend(&request)?, request.into_inner(), caller).await)
     }
 
-    async fn preview_vm_update(
-        &self,
-        request: Request<UpdateVmRequest>,
-    ) -> Result<Response<api::VmUpdatePreview>, Status> {
+    async fn preview_vm_update(&self, request: Request<UpdateVmRequest>) -> RpcResult<api::VmUpdatePreview> {
         let role = Caller::from_request(&request).role;
-        let preview = update::preview(&self.backend(&request)?, request.get_ref(), role).await?;
-        Ok(Response::new(preview))
+        respond(update::preview(&self.backend(&request)?, request.get_ref(), role).await)
     }
 
-    async fn delete_vm(&self, request: Request<DeleteVmRequest>) -> Result<Response<Operation>, Status> {
-        order!(
-            self,
-            request,
-            "DeleteVm",
-            |_: &DeleteVmRequest| OperationKind::Delete,
-            |_: &DeleteVmRequest| 0,
-            |order: &mut VmActionRequest, request: &DeleteVmRequest| {
-                order.force_delete = request.force;
-                order.keep_disks = request.keep_disks;
-                order.generation = request.generation;
-            }
-        )
+    async fn delete_vm(&self, request: Request<DeleteVmRequest>) -> RpcResult<Operation> {
+        let options = request.get_ref();
+        let (force_delete, keep_disks, generation) = (options.force, options.keep_disks, options.generation);
+        let kind = OperationKind::Delete;
+        vm_action!(self, request, "DeleteVm", kind, force_delete, keep_disks, generation)
     }
 
-    async fn start_vm(&self, request: Request<StartVmRequest>) -> Result<Response<Operation>, Status> {
-        let kind = |_: &StartVmRequest| OperationKind::Start;
-        order!(self, request, "StartVm", kind, |request: &StartVmRequest| request
-            .timeout_s)
+    async fn start_vm(&self, request: Request<StartVmRequest>) -> RpcResult<Operation> {
+        let timeout_s = request.get_ref().timeout_s;
+        vm_action!(self, request, "StartVm", OperationKind::Start, timeout_s)
     }
 
-    async fn stop_vm(&self, request: Request<StopVmRequest>) -> Result<Response<Operation>, Status> {
-        let kind = |request: &StopVmRequest| OperationKind::Stop { force: request.force };
-        order!(self, request, "StopVm", kind, |request: &StopVmRequest| request
-            .timeout_s)
+    async fn stop_vm(&self, request: Request<StopVmRequest>) -> RpcResult<Operation> {
+        let StopVmRequest { force, timeout_s, .. } = *request.get_ref();
+        vm_action!(self, request, "StopVm", OperationKind::Stop { force }, timeout_s)
     }
 
-    async fn reboot_vm(&self, request: Request<RebootVmRequest>) -> Result<Response<Operation>, Status> {
-        let kind = |_: &RebootVmRequest| OperationKind::Reboot;
-        order!(self, request, "RebootVm", kind, |request: &RebootVmRequest| request
-            .timeout_s)
+    async fn reboot_vm(&self, request: Request<RebootVmRequest>) -> RpcResult<Operation> {
+        let timeout_s = request.get_ref().timeout_s;
+        vm_action!(self, request, "RebootVm", OperationKind::Reboot, timeout_s)
     }
 
-    async fn restart_vm(&self, request: Request<RestartVmRequest>) -> Result<Response<Operation>, Status> {
-        let kind = |request: &RestartVmRequest| OperationKind::Restart { force: request.force };
-        order!(self, request, "RestartVm", kind, |request: &RestartVmRequest| request
-            .timeout_s)
+    async fn restart_vm(&self, request: Request<RestartVmRequest>) -> RpcResult<Operation> {
+        let RestartVmRequest { force, timeout_s, .. } = *request.get_ref();
+        vm_action!(self, request, "RestartVm", OperationKind::Restart { force }, timeout_s)
     }
 
-    async fn reset_vm(&self, request: Request<ResetVmRequest>) -> Result<Response<Operation>, Status> {
-        order!(
-            self,
-            request,
-            "ResetVm",
-            |_: &ResetVmRequest| OperationKind::Reset,
-            |_: &_| 0
-        )
+    async fn reset_vm(&self, request: Request<ResetVmRequest>) -> RpcResult<Operation> {
+        vm_action!(self, request, "ResetVm", OperationKind::Reset)
     }
 
-    async fn pause_vm(&self, request: Request<PauseVmRequest>) -> Result<Response<Operation>, Status> {
-        order!(
-            self,
-            request,
-            "PauseVm",
-            |_: &PauseVmRequest| OperationKind::Pause,
-            |_: &_| 0
-        )
+    async fn pause_vm(&self, request: Request<PauseVmRequest>) -> RpcResult<Operation> {
+        vm_action!(self, request, "PauseVm", OperationKind::Pause)
     }
 
-    async fn resume_vm(&self, request: Request<ResumeVmRequest>) -> Result<Response<Operation>, Status> {
-        order!(
-            self,
-            request,
-            "ResumeVm",
-            |_: &ResumeVmRequest| OperationKind::Resume,
-            |_: &_| 0
-        )
+    async fn resume_vm(&self, request: Request<ResumeVmRequest>) -> RpcResult<Operation> {
+        vm_action!(self, request, "ResumeVm", OperationKind::Resume)
     }
 
-    async fn migrate_vm(&self, request: Request<api::MigrateVmRequest>) -> Result<Response<Operation>, Status> {
-        order!(
+    async fn migrate_vm(&self, request: Request<api::MigrateVmRequest>) -> RpcResult<Operation> {
+        let options = request.get_ref();
+        let destination = Some(options.host.clone()).filter(|host| !host.is_empty());
+        let bandwidth_mb = NonZeroU64::new(options.bandwidth_mb);
+        let (timeout_s, is_cold) = (options.timeout_s, options.cold);
+        vm_action!(
             self,
             request,
             "MigrateVm",
-            |_: &_| OperationKind::Migrate,
-            |request: &api::MigrateVmRequest| request.timeout_s,
-            |order: &mut VmActionRequest, request: &api::MigrateVmRequest| {
-                order.destination = Some(request.host.clone()).filter(|host| !host.is_empty());
-                order.bandwidth_mb = NonZeroU64::new(request.bandwidth_mb);
-                order.is_cold = request.cold;
-            }
+            OperationKind::Migrate,
+            timeout_s,
+            destination,
+            bandwidth_mb,
+            is_cold
         )
     }
 
-    async fn recover_vm(&self, request: Request<api::RecoverVmRequest>) -> Result<Response<Vm>, Status> {
-        let vm = recover::recover(&*self.member()?, &self.backend(&request)?, request.into_inner()).await?;
-        Ok(Response::new(vm))
+    async fn recover_vm(&self, request: Request<api::RecoverVmRequest>) -> RpcResult<Vm> {
+        respond(recover::recover(&*self.member()?, &self.backend(&request)?, request.into_inner()).await)
     }
 
     type WatchVmsStream = BoxStream<'static, Result<WatchVmsResponse, Status>>;
 
-    async fn watch_vms(&self, request: Request<WatchVmsRequest>) -> Result<Response<Self::WatchVmsStream>, Status> {
+    async fn watch_vms(&self, request: Request<WatchVmsRequest>) -> RpcResult<Self::WatchVmsStream> {
         let backend = self.backend(&request)?.with_client(request.remote_addr());
         let role = Caller::from_request(&request).role;
         let messages = watch::watch(backend, request.into_inner()).await?;
@@ -236,7 +195,7 @@ impl VmService for Api {
         Ok(Response::new(messages.boxed()))
     }
 
-    async fn explain_vm(&self, request: Request<ExplainVmRequest>) -> Result<Response<ExplainVmResponse>, Status> {
+    async fn explain_vm(&self, request: Request<ExplainVmRequest>) -> RpcResult<ExplainVmResponse> {
         let role = Caller::from_request(&request).role;
         let mut explained: api::ExplainVmResponse =
             read::explain(&self.backend(&request)?, request.into_inner()).await?;
@@ -246,58 +205,30 @@ impl VmService for Api {
         Ok(Response::new(explained))
     }
 
-    async fn get_vm_telemetry(
-        &self,
-        request: Request<GetVmTelemetryRequest>,
-    ) -> Result<Response<api::agent::Telemetry>, Status> {
+    async fn get_vm_telemetry(&self, request: Request<GetVmTelemetryRequest>) -> RpcResult<api::agent::Telemetry> {
         let backend = self.backend(&request)?;
         let member = self.member()?;
-        let answer = telemetry::fetch(&member, &backend, request.get_ref()).await?;
-        Ok(Response::new(answer))
+        respond(telemetry::fetch(&member, &backend, request.get_ref()).await)
     }
 
     type ConnectStream = connect::ConnectOutputStream;
 
-    async fn connect(
-        &self,
-        request: Request<Streaming<ConnectRequest>>,
-    ) -> Result<Response<Self::ConnectStream>, Status> {
+    async fn connect(&self, request: Request<Streaming<ConnectRequest>>) -> RpcResult<Self::ConnectStream> {
         let backend = self.backend(&request)?.with_client(request.remote_addr());
-        let output = connect::open(self.member()?, &backend, request.into_inner()).await?;
-        Ok(Response::new(output))
+        respond(connect::open(self.member()?, &backend, request.into_inner()).await)
     }
 
     type ConsoleStream = BoxStream<'static, Result<ConsoleOutput, Status>>;
 
-    async fn console(
-        &self,
-        request: Request<Streaming<ConsoleInput>>,
-    ) -> Result<Response<Self::ConsoleStream>, Status> {
+    async fn console(&self, request: Request<Streaming<ConsoleInput>>) -> RpcResult<Self::ConsoleStream> {
         let backend = self.backend(&request)?.with_client(request.remote_addr());
-        let output = console::open(self.member()?, &backend, request.into_inner()).await?;
-        Ok(Response::new(output))
+        respond(console::open(self.member()?, &backend, request.into_inner()).await)
     }
 }
 
 const MAX_CHECKS: usize = 16;
 
 const DEFAULT_CHECK_TIMEOUT_S: u32 = 300;
-
-async fn begin_clone(api: &Api, request: Request<api::CloneVmRequest>) -> OperationResponse {
-    let call = WorkflowCall::new(api, "CloneVm", request, |it| (&mut it.request_id, &mut it.wait))?;
-    call.begin(|items, view, _| vms::clone::plan(items, &call.backend, view, call.caller.role, &call.request))
-        .await
-}
-
-async fn begin_power(api: &Api, request: Request<api::PowerVmsRequest>) -> OperationResponse {
-    let call = WorkflowCall::new(api, "PowerVms", request, |it| (&mut it.request_id, &mut it.wait))?;
-    let options = power_options(&call.request)?;
-    call.begin(|items, view, _| {
-        let vms = select_vms(&call.backend, view, &call.request.vms, &call.request.labels)?;
-        Ok(plans::power(items, view, vms, &options))
-    })
-    .await
-}
 
 fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiError> {
     use power_vms_request::Action;

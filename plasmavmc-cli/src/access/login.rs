@@ -43,14 +43,9 @@ pub async fn login(context: &Context, invitation: &str) -> Result<(), Failure> {
 
 /// Prints a link that logs a browser in.
 pub async fn web(context: &Context) -> Result<(), Failure> {
-    let link = context
-        .client
-        .call("create a login link", CreateLoginLinkRequest {})
-        .await?;
-    context
-        .screen
-        .print_one(&link, || link.urls.first().cloned().unwrap_or_default())?;
-    context.screen.print_note(
+    let link = context.call("create a login link", CreateLoginLinkRequest {}).await?;
+    context.print(&link, || link.urls.first().cloned().unwrap_or_default())?;
+    context.note(
         "This link works once and expires in 15 minutes. Your browser will show a warning because \
          the certificate is issued by the cluster's own CA.",
     );
@@ -61,17 +56,17 @@ pub async fn web(context: &Context) -> Result<(), Failure> {
 pub fn logout(context: &Context) -> Result<(), Failure> {
     let mut saved = logins::load()?;
     let Some(login) = saved.pop() else {
-        context.screen.print_note("you are not logged in");
+        context.note("you are not logged in");
         return Ok(());
     };
     logins::save(&saved)?;
-    context.screen.print_note(&format!(
+    context.note(&format!(
         "logged out. The invitation stays valid while the user exists; an admin can revoke it \
          with: plasmavmc user remove {}",
         login.id
     ));
     if let Some(server) = saved.last().and_then(|login| login.servers.first()) {
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "now using the cluster of {server}, where you are also logged in"
         ));
     }
@@ -79,12 +74,12 @@ pub fn logout(context: &Context) -> Result<(), Failure> {
 }
 
 pub async fn whoami(context: &Context) -> Result<(), Failure> {
-    let me = context.client.call("get the current user", WhoAmIRequest {}).await?;
+    let me = context.call("get the current user", WhoAmIRequest {}).await?;
     show(context, &me)
 }
 
 fn show(context: &Context, me: &WhoAmIResponse) -> Result<(), Failure> {
-    context.screen.print_one(me, || match context.screen.quiet {
+    context.print(me, || match context.screen.quiet {
         true => me.name.clone(),
         false => match &me.only {
             None => format!("{} ({})", me.name, role_name(me.role())),

@@ -31,7 +31,7 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             add(context, request).await
         }
         UserCommand::List => {
-            let users = context.client.call("list users", ListUsersRequest {}).await?.users;
+            let users = context.call("list users", ListUsersRequest {}).await?.users;
             let screen = &context.screen;
             screen.print_list(&users, || users_table(&users, screen.colours))?;
             if users.is_empty() {
@@ -45,23 +45,20 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
                 password: if none { String::new() } else { password::read_new()? },
                 current_password: String::new(),
             };
-            context
-                .client
-                .call(&format!("set the password of {name}"), request)
-                .await?;
+            context.call(&format!("set the password of {name}"), request).await?;
             let now = if none {
                 "no longer has a password"
             } else {
                 "can now log in to the web UI with this password"
             };
-            context.screen.print_note(&format!("{name} {now}"));
+            context.note(&format!("{name} {now}"));
             Ok(())
         }
         UserCommand::Remove { name } => {
             let doing = format!("remove user {name}");
             let request = DeleteUserRequest { name: name.clone() };
-            context.client.call(&doing, request).await?;
-            context.screen.print_note(&format!("removed user {name}"));
+            context.call(&doing, request).await?;
+            context.note(&format!("removed user {name}"));
             Ok(())
         }
     }
@@ -80,11 +77,11 @@ fn limits((key, value): (String, String), quota: QuotaArgs) -> Limits {
 
 async fn add(context: &Context, request: CreateUserRequest) -> Result<(), Failure> {
     let name = request.name.clone();
-    let made = context.client.call(&format!("add user {name}"), request).await?;
+    let made = context.call(&format!("add user {name}"), request).await?;
     if context.screen.quiet {
         return print(&made.invitation);
     }
-    context.screen.print_one(&made, || {
+    context.print(&made, || {
         format!(
             "{name} can now log in from any computer that can reach the cluster:\n\n  \
              plasmavmc login {}\n\n\

@@ -1,6 +1,6 @@
 //! What an application needs of the cluster: its VM, as a message and as an environment file.
 
-use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript, Nic, nic};
+use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript};
 use plasmavmc_types::VmDefaults;
 
 use super::compose::{ComposeFile, exposed_ports};
@@ -28,20 +28,15 @@ pub fn environment_name(app: &str) -> String {
 /// A VM for an application that has none yet.
 pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
     let image = image.unwrap_or(DEFAULT_IMAGE).to_owned();
-    CreateVmRequest {
+    let mut vm = CreateVmRequest {
         name: name.to_owned(),
-        vcpus: VmDefaults::default().vcpus,
-        memory_mb: VmDefaults::default().memory_mb,
         disks: vec![DiskArg::root(image, Some(DEFAULT_DISK_MB), None).into_disk(name, 0, None)],
-        nics: vec![Nic {
-            name: "net0".to_owned(),
-            network: Some(nic::Network::Named(VmDefaults::default().network)),
-            ..Nic::default()
-        }],
         labels: [(LABEL.to_owned(), name.to_owned())].into(),
         cloud_init: Some(CloudInit::default()),
         ..CreateVmRequest::default()
-    }
+    };
+    crate::vms::apply_defaults(&mut vm, &VmDefaults::default());
+    vm
 }
 
 /// Changes a VM, new or not, to what the options say. `is_new` allows a smaller disk.

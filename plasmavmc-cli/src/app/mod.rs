@@ -43,7 +43,7 @@ pub async fn run(context: &Context, command: AppCommand) -> Result<(), Failure> 
     let AppCommand::Create(args) = command;
     let app = App::read(&args)?;
     for note in &app.compose.notes {
-        context.screen.print_note(&format!("note: {note}"));
+        context.note(&format!("note: {note}"));
     }
     match args.print {
         true => print(context, &app, &args),
@@ -85,7 +85,7 @@ impl App {
     fn warn_empty_dirs(&self, context: &Context) {
         if !self.empty_dirs.is_empty() {
             let (folder, empty) = (scripts::folder(&self.name), self.empty_dirs.join(", "));
-            context.screen.print_note(&format!(
+            context.note(&format!(
                 "note: these directories are not copied and start empty in a new VM: {empty}. \
                  Relative paths are under {folder}; copy files with 'plasmavmc guest cp'"
             ));
@@ -119,9 +119,7 @@ fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
     let mut vm = new_vm(&app.name, args.image.as_deref());
     apply_options(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
     let file = environment_file(&vm, &app.scripts);
-    context
-        .screen
-        .print_note("note: the output includes the contents of the Compose file and .env, including any passwords");
+    context.note("note: the output includes the contents of the Compose file and .env, including any passwords");
     context
         .screen
         .print_value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
@@ -138,7 +136,7 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
         choose_keys(context, vm.cloud_init.get_or_insert_default()).await?;
     } else {
         // An image stays declared as long as it exists. One that was deleted is not needed again.
-        let known = context.client.call("list images", ListImagesRequest { stale: false });
+        let known = context.call("list images", ListImagesRequest { stale: false });
         let known = known.await?.images;
         images.retain(|name| known.iter().any(|image| image.name == *name));
     }
@@ -163,7 +161,7 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
     apply_declared(context, declared, &options).await?;
     let vm = fetch_vm(context, &format!("get vm {}", app.name), &app.name).await?;
     for line in endpoint_lines(&vm, &app.compose.ports) {
-        context.screen.print_note(&line);
+        context.note(&line);
     }
     note_exposed_ports(context, &vm).await;
     Ok(())

@@ -41,7 +41,7 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let bytes = bundle.finish().map_err(failure)?;
     tokio::fs::write(&to, bytes).await.map_err(failure)?;
     if missing > 0 {
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "{missing} parts could not be collected; see missing.txt in the bundle"
         ));
     }
@@ -105,7 +105,6 @@ impl Bundle {
         worst.sort_by_key(|vm| vm.power_on && vm.state() == plasmavmc_proto::api::vm::State::Running);
         for vm in worst.into_iter().take(MAX_EXPLAINED_VMS) {
             let explained = context
-                .client
                 .call("explain a VM", ExplainVmRequest { id: vm.id.clone() })
                 .await;
             self.add_json(

@@ -20,7 +20,8 @@ use tonic::{Code, Status, Streaming};
 use crate::failure::{ErrorResponse, FailedAttempt, Failure, FailureCause};
 
 pub use access::{ServerAccess, access_to};
-pub use calls::{MAX_RESPONSE_BYTES, StreamingCall, UnaryCall};
+pub use calls::MAX_RESPONSE_BYTES;
+pub use plasmavmc_proto::{StreamingCall, UnaryCall};
 pub use server::{Channel, Server, parse_server};
 
 /// How long a response may take by default.
@@ -68,7 +69,7 @@ impl Client {
     pub async fn call<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
         self.try_servers(action, request_id, |channel, limit| {
-            request.clone().send(channel, limit)
+            calls::send(request.clone(), channel, limit)
         })
         .await
     }
@@ -77,7 +78,7 @@ impl Client {
     /// so that no other server starts the same work.
     pub async fn call_slow<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
-        let attempt = |channel, limit| boxed(request.clone().send(channel, limit));
+        let attempt = |channel, limit| boxed(calls::send(request.clone(), channel, limit));
         self.retry(action, request_id, TimeoutBudget::AllForFirst, &attempt)
             .await
             .map(unboxed)
@@ -85,8 +86,14 @@ impl Client {
 
     /// Opens a stream on one server.
     pub async fn open_stream<Q: StreamingCall>(&self, action: &str, request: Q) -> Result<Streaming<Q::Item>, Failure> {
-        self.try_servers(action, None, |channel, _| request.clone().open(channel))
+        self.try_servers(action, None, |channel, _| calls::open(request.clone(), channel))
             .await
+    }
+
+    /// Connects to the first reachable server, for a call that cannot be retried.
+    pub async fn connect(&self, action: &str) -> Result<Channel, Failure> {
+        let attempt = |channel, _| std::future::ready(Ok(channel));
+        self.try_servers(action, None, attempt).await
     }
 
     /// Makes an attempt at one server after the other, and starts another round if a server asked for a retry.

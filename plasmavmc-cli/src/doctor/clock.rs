@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use super::{CheckStatus, Finding, output_of};
+use super::{Finding, output_of};
 
 const CHECK: &str = "clock";
 
@@ -32,18 +32,13 @@ async fn check_sync() -> Finding {
     }
     match output_of("chronyc", &["-c", "tracking"]).await {
         Some(tracking) => chrony_finding(&tracking),
-        None => Finding::new(
-            CHECK,
-            CheckStatus::Warning,
-            "synchronisation status not available from systemd or chrony",
-        )
-        .with_remedy("apt-get install chrony, on every host"),
+        None => Finding::warning(CHECK, "synchronisation status not available from systemd or chrony")
+            .with_remedy("apt-get install chrony, on every host"),
     }
 }
 
 fn unsynchronised(message: &str) -> Finding {
-    Finding::new(CHECK, CheckStatus::Warning, message)
-        .with_remedy("timedatectl set-ntp true, or apt-get install chrony")
+    Finding::warning(CHECK, message).with_remedy("timedatectl set-ntp true, or apt-get install chrony")
 }
 
 /// The fields of `chronyc -c tracking`: the fifth is the offset, the last is `Normal` once the clock is synchronized.
@@ -67,18 +62,15 @@ fn check_clock_source(file: &Path) -> Finding {
         Ok(source @ ("tsc" | "kvm-clock" | "arch_sys_counter" | "hyperv_clocksource_tsc_page")) => {
             Finding::good(check, source)
         }
-        Ok(source) => Finding::new(
-            check,
-            CheckStatus::Note,
-            format!("{source}: slower to read than tsc, and may drift more"),
-        ),
-        Err(error) => Finding::new(check, CheckStatus::Note, format!("unknown: {error}")),
+        Ok(source) => Finding::note(check, format!("{source}: slower to read than tsc, and may drift more")),
+        Err(error) => Finding::note(check, format!("unknown: {error}")),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::CheckStatus;
 
     #[test]
     fn chrony_is_believed_when_it_says_normal() {

@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::{CheckStatus, Finding};
+use super::Finding;
 
 pub fn findings() -> Vec<Finding> {
     let mut findings = vec![
@@ -34,15 +34,13 @@ fn check_user() -> Finding {
     }
     let message = "not root: tap devices, bridges, cgroups, and the guard's real-time priority and locked \
          memory are unavailable; VMs run as this user";
-    Finding::new("user", CheckStatus::Note, message)
+    Finding::note("user", message)
 }
 
 fn check_program(name: &str, package: &str) -> Finding {
     match find_in_path(name) {
         Some(path) => Finding::good(name, path.display().to_string()),
-        None => {
-            Finding::new(name, CheckStatus::Bad, "not found in PATH").with_remedy(format!("apt-get install {package}"))
-        }
+        None => Finding::bad(name, "not found in PATH").with_remedy(format!("apt-get install {package}")),
     }
 }
 
@@ -62,21 +60,18 @@ fn check_device(path: &str, consequence: &str, if_missing: &str, if_forbidden: &
     match OpenOptions::new().read(true).write(true).open(path) {
         Ok(_) => Finding::good(path, "opens"),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Finding::new(path, CheckStatus::Warning, format!("permission denied: {consequence}"))
-                .with_remedy(if_forbidden)
+            Finding::warning(path, format!("permission denied: {consequence}")).with_remedy(if_forbidden)
         }
-        Err(error) => Finding::new(
-            path,
-            CheckStatus::Warning,
-            format!("cannot be opened ({error}): {consequence}"),
-        )
-        .with_remedy(if_missing),
+        Err(error) => {
+            Finding::warning(path, format!("cannot be opened ({error}): {consequence}")).with_remedy(if_missing)
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::CheckStatus;
 
     #[test]
     fn what_is_missing_is_said_with_a_remedy() {

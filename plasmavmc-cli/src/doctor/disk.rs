@@ -1,7 +1,6 @@
 //! Measures how long a disk takes to sync a write. Every change of the cluster waits for it on a majority of hosts, and
 //! a disk that takes longer than a lease makes its host look dead.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,21 +18,16 @@ const TOO_SLOW: Duration = Duration::from_millis(500);
 
 pub async fn finding(dir: &Path) -> Finding {
     let Some(dir) = existing_ancestor(dir) else {
-        return Finding::new(
-            CHECK,
-            CheckStatus::Note,
-            format!("not measured: {} does not exist", dir.display()),
-        );
+        return Finding::note(CHECK, format!("not measured: {} does not exist", dir.display()));
     };
     let measured_dir = dir.clone();
     match tokio::task::spawn_blocking(move || measure(&measured_dir)).await {
         Ok(Ok(times)) => latency_finding(&dir, times),
         Ok(Err(error)) => {
             let message = format!("not measured in {}: {error}", dir.display());
-            Finding::new(CHECK, CheckStatus::Note, message)
-                .with_remedy("run as the server's user, or specify a directory with --dir")
+            Finding::note(CHECK, message).with_remedy("run as the server's user, or specify a directory with --dir")
         }
-        Err(error) => Finding::new(CHECK, CheckStatus::Note, format!("not measured: {error}")),
+        Err(error) => Finding::note(CHECK, format!("not measured: {error}")),
     }
 }
 
@@ -42,36 +36,15 @@ fn existing_ancestor(dir: &Path) -> Option<PathBuf> {
     dir.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned)
 }
 
-/// The test file. Dropping it removes it on every path.
-struct ProbeFile {
-    path: PathBuf,
-    file: File,
-}
-
-impl ProbeFile {
-    fn new(dir: &Path) -> io::Result<Self> {
-        let path = dir.join(format!(".plasmavmc-doctor-{}", uuid::Uuid::new_v4()));
-        let file = File::options().write(true).create_new(true).open(&path)?;
-        Ok(Self { path, file })
-    }
-}
-
-impl Drop for ProbeFile {
-    fn drop(&mut self) {
-        // If this fails, only a small file is left.
-        let _ = std::fs::remove_file(&self.path);
-    }
-}
-
 /// The duration of each write, shortest first.
 fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
-    let mut probe = ProbeFile::new(dir)?;
+    let mut probe = tempfile::tempfile_in(dir)?;
     let begun = Instant::now();
     let mut times = Vec::new();
     while times.len() < WRITES && begun.elapsed() < MAX_DURATION {
         let before = Instant::now();
-        probe.file.write_all(&[0x5a; 4096])?;
-        probe.file.sync_data()?;
+        probe.write_all(&[0x5a; 4096])?;
+        probe.sync_data()?;
         times.push(before.elapsed());
     }
     times.sort();
@@ -81,7 +54,7 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
 fn latency_finding(dir: &Path, times: Vec<Duration>) -> Finding {
     let at = |percent: usize| times.get((times.len() * percent / 100).min(times.len() - 1)).copied();
     let (Some(median), Some(worst)) = (at(50), at(99)) else {
-        return Finding::new(CHECK, CheckStatus::Note, "not measured");
+        return Finding::note(CHECK, "not measured");
     };
     let ms = |duration: Duration| format!("{:.2} ms", duration.as_secs_f64() * 1000.0);
     let message = format!("{} median, {} p99, 4 KiB in {}", ms(median), ms(worst), dir.display());

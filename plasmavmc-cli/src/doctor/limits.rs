@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit};
 
-use super::{CheckStatus, Finding};
+use super::Finding;
 
 /// A VM needs about eight descriptors in the server, and there may be hundreds of VMs.
 const MIN_OPEN_FILES: u64 = 8192;
@@ -34,7 +34,7 @@ fn check_limit(check: &str, limit: Rlimit, needed: u64, remedy: &str) -> Finding
         Some(maximum) if maximum >= needed => Finding::good(check, format!("up to {maximum}")),
         Some(maximum) => {
             let message = format!("limited to {maximum}; a few hundred VMs require {needed}");
-            Finding::new(check, CheckStatus::Warning, message).with_remedy(remedy)
+            Finding::warning(check, message).with_remedy(remedy)
         }
     }
 }
@@ -44,17 +44,14 @@ fn core_size(limit: Rlimit) -> Finding {
     let check = "core dumps";
     match limit.current {
         Some(0) => Finding::good(check, "off"),
-        _ => Finding::new(
-            check,
-            CheckStatus::Note,
-            "on: a QEMU core dump can be as large as the guest's memory",
-        ),
+        _ => Finding::note(check, "on: a QEMU core dump can be as large as the guest's memory"),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::CheckStatus;
 
     #[test]
     fn the_hard_limit_counts() {

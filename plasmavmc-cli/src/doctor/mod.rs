@@ -58,6 +58,18 @@ impl Finding {
         Self::new(check, CheckStatus::Good, says)
     }
 
+    pub fn note(check: &str, says: impl Into<String>) -> Self {
+        Self::new(check, CheckStatus::Note, says)
+    }
+
+    pub fn warning(check: &str, says: impl Into<String>) -> Self {
+        Self::new(check, CheckStatus::Warning, says)
+    }
+
+    pub fn bad(check: &str, says: impl Into<String>) -> Self {
+        Self::new(check, CheckStatus::Bad, says)
+    }
+
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = remedy.into();
         self
@@ -96,15 +108,13 @@ fn status_label(verdict: CheckStatus) -> (&'static str, CellStyle) {
 }
 
 fn format_findings(findings: &[Finding], colours: bool) -> String {
-    let mut table = Table::new(&["CHECK", "STATUS", "DETAILS"]);
-    for finding in findings {
-        let (word, tone) = status_label(finding.verdict);
-        table.add_row(vec![
-            finding.check.clone().into(),
-            Cell::styled(word, tone),
-            finding.says.clone().into(),
-        ]);
-    }
+    let table = Table::new(findings)
+        .column("CHECK", |finding| &finding.check)
+        .column("STATUS", |finding| {
+            let (text, style) = status_label(finding.verdict);
+            Cell::styled(text, style)
+        })
+        .column("DETAILS", |finding| &finding.says);
     let remedies = findings.iter().filter(|finding| !finding.remedy.is_empty());
     let remedies: Vec<String> = remedies
         .map(|finding| format!("  {}: {}", finding.check, finding.remedy))
@@ -142,7 +152,7 @@ mod tests {
     fn findings_are_listed_with_what_to_do() {
         let findings = [
             Finding::good("clock", "synchronised"),
-            Finding::new("/dev/kvm", CheckStatus::Bad, "is not there").with_remedy("switch it on in the firmware"),
+            Finding::bad("/dev/kvm", "is not there").with_remedy("switch it on in the firmware"),
         ];
         assert_eq!(
             format_findings(&findings, false),

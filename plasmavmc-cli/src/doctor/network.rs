@@ -4,7 +4,7 @@ use std::path::Path;
 
 use plasmavmc_types::{BridgeName, is_unmanaged_bridge};
 
-use super::{CheckStatus, Finding};
+use super::Finding;
 
 pub fn findings() -> Vec<Finding> {
     vec![bridges(Path::new("/sys/class/net"))]
@@ -18,9 +18,8 @@ fn bridges(devices: &Path) -> Finding {
     let mut names: Vec<String> = names.collect();
     names.sort();
     if names.is_empty() {
-        return Finding::new(
+        return Finding::note(
             "bridges",
-            CheckStatus::Note,
             "none: VMs in the network lan use this host's network card directly and cannot reach this host",
         )
         .with_remedy("to let VMs reach this host, create a bridge: sudo plasmavmc-server setup-bridge");
@@ -31,6 +30,7 @@ fn bridges(devices: &Path) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::CheckStatus;
 
     #[test]
     fn bridges_are_found_among_the_devices() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use plasmavmc_proto::api::{ClusterStatusRequest, Host, ListHostsRequest, host};
 use tokio::net::TcpStream;
 
-use super::{CheckStatus, Finding};
+use super::Finding;
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure, LOGIN_HINT};
 
@@ -17,11 +17,7 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
     for server in context.client.servers() {
         findings.push(check_port("server", server.address()).await);
     }
-    let status = match context
-        .client
-        .call("get the cluster status", ClusterStatusRequest {})
-        .await
-    {
+    let status = match context.call("get the cluster status", ClusterStatusRequest {}).await {
         Ok(status) => status,
         Err(failure) => {
             findings.push(status_error_finding(&failure));
@@ -30,7 +26,7 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
     };
     findings.push(match status.has_quorum {
         true => Finding::good("cluster", format!("has quorum, leader: {}", status.leader)),
-        false => Finding::new("cluster", CheckStatus::Bad, "no quorum: changes are not possible")
+        false => Finding::bad("cluster", "no quorum: changes are not possible")
             .with_remedy("see which members are missing: plasmavmc cluster members"),
     });
     if status.version != env!("CARGO_PKG_VERSION") {
@@ -39,10 +35,10 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
             status.version,
             env!("CARGO_PKG_VERSION")
         );
-        findings.push(Finding::new("version", CheckStatus::Note, message));
+        findings.push(Finding::note("version", message));
     }
     for warning in &status.warnings {
-        findings.push(Finding::new("cluster", CheckStatus::Warning, warning));
+        findings.push(Finding::warning("cluster", warning));
     }
     for member in &status.members {
         findings.push(check_port(&format!("member {}", member.name), &member.address).await);
@@ -54,24 +50,20 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
 fn status_error_finding(failure: &Failure) -> Finding {
     // Nothing is wrong with a host that was just installed.
     if failure.reason().as_deref() == Some("NOT_IN_A_CLUSTER") {
-        return Finding::new("cluster", CheckStatus::Note, "this host is not in a cluster yet")
+        return Finding::note("cluster", "this host is not in a cluster yet")
             .with_remedy("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
     }
     let remedy = match failure.exit() {
         ExitKind::Denied => LOGIN_HINT,
         _ => "start plasmavmc-server, specify another server with --server, or check only this machine with --local",
     };
-    Finding::new("cluster", CheckStatus::Bad, failure.to_string()).with_remedy(remedy)
+    Finding::bad("cluster", failure.to_string()).with_remedy(remedy)
 }
 
 async fn check_hosts(context: &Context) -> Vec<Finding> {
-    let hosts = match context
-        .client
-        .call("list hosts", ListHostsRequest { stale: true })
-        .await
-    {
+    let hosts = match context.call("list hosts", ListHostsRequest { stale: true }).await {
         Ok(answer) => answer.hosts,
-        Err(failure) => return vec![Finding::new("hosts", CheckStatus::Warning, failure.to_string())],
+        Err(failure) => return vec![Finding::warning("hosts", failure.to_string())],
     };
     let mut findings = Vec::new();
     for host in &hosts {
@@ -88,7 +80,7 @@ fn host_findings(host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if host.state() != host::State::Alive {
         let message = "no heartbeats received: the server is down or unreachable from the other hosts";
-        findings.push(Finding::new(&check, CheckStatus::Bad, message));
+        findings.push(Finding::bad(&check, message));
     }
     if host.accelerator.starts_with("kvm") {
         findings.push(Finding::good(&check, format!("accelerator {}", host.accelerator)));
@@ -97,13 +89,9 @@ fn host_findings(host: &Host) -> Vec<Finding> {
             "accelerator {}: VMs are emulated and much slower than with KVM",
             host.accelerator
         );
-        findings.push(Finding::new(&check, CheckStatus::Warning, message));
+        findings.push(Finding::warning(&check, message));
     }
-    findings.extend(
-        host.warnings
-            .iter()
-            .map(|warning| Finding::new(&check, CheckStatus::Warning, warning)),
-    );
+    findings.extend(host.warnings.iter().map(|warning| Finding::warning(&check, warning)));
     findings
 }
 
@@ -115,9 +103,9 @@ async fn check_port(check: &str, address: &str) -> Finding {
             let ms = begun.elapsed().as_secs_f64() * 1000.0;
             Finding::good(check, format!("{address} is reachable ({ms:.1} ms)"))
         }
-        Ok(Err(error)) => Finding::new(check, CheckStatus::Bad, format!("{address}: {error}"))
+        Ok(Err(error)) => Finding::bad(check, format!("{address}: {error}"))
             .with_remedy("check that the server is running and that no firewall blocks the port"),
-        Err(_) => Finding::new(check, CheckStatus::Bad, format!("{address} did not respond"))
+        Err(_) => Finding::bad(check, format!("{address} did not respond"))
             .with_remedy("check that the host is powered on and that no firewall blocks the port"),
     }
 }
@@ -130,6 +118,7 @@ mod tests {
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;
+    use crate::doctor::CheckStatus;
 
     #[test]
     fn a_host_without_a_cluster_is_healthy_and_told_how_to_get_one() {

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use plasmavmc_proto::api::{Disk, DiskLocation, Nic, VmSpec, Volume, disk_location, nic};
+use plasmavmc_proto::api::{Disk, Nic, VmSpec, nic};
 
 use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, merge, to_node};
 
@@ -31,19 +31,13 @@ pub fn strip_defaults(spec: &VmSpec) -> VmSpec {
 }
 
 fn minimal_spec() -> VmSpec {
-    let volume = Volume {
-        pool: "default".to_owned(),
-        volume: "a-root".to_owned(),
-    };
     VmSpec {
         name: "a".to_owned(),
         vcpus: 1,
         memory_mb: 1024,
         disks: vec![Disk {
             name: "root".to_owned(),
-            location: Some(DiskLocation {
-                location: Some(disk_location::Location::Volume(volume)),
-            }),
+            location: Some(crate::parse::volume_location("default", "a-root")),
             size_mb: 1024,
             ..Disk::default()
         }],

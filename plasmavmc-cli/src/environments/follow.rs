@@ -61,7 +61,7 @@ pub async fn apply_and_follow(
         }),
         Some(Err(Failure::Interrupted { operation })) => {
             let hint = "if the operation has started, it continues in the cluster: see plasmavmc op list";
-            context.screen.print_note(hint);
+            context.note(hint);
             Err(Failure::Interrupted { operation })
         }
         Some(ended) => ended,

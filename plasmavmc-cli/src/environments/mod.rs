@@ -26,7 +26,6 @@ use plasmavmc_proto::api::{
 };
 use prost::Message;
 use serde::Serialize;
-use tonic::Code;
 
 use crate::args::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand, Form};
 use crate::context::Context;
@@ -54,9 +53,9 @@ pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
         force: args.force,
         ..PlanEnvironmentRequest::default()
     };
-    let plan = context.client.call(&doing, request).await;
+    let plan = context.call(&doing, request).await;
     let plan = plan.map_err(|failure| with_source_locations(failure, &declared.source_map))?;
-    context.screen.print_one(&plan, || plan_text(&plan))?;
+    context.print(&plan, || plan_text(&plan))?;
     match plan.changes.len() {
         0 => Ok(()),
         count => Err(Failure::Differs(count)),
@@ -93,7 +92,7 @@ pub async fn apply_declared(
         delete_disks: options.delete_disks,
         force: options.force,
     };
-    let plan = context.client.call(&doing, request.clone()).await?;
+    let plan = context.call(&doing, request.clone()).await?;
     let screen = &context.screen;
     let is_table = screen.format == Form::Table;
     if is_table {
@@ -211,7 +210,7 @@ fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Pars
         )));
     }
     for warning in &declared.warnings {
-        context.screen.print_note(&format!("warning: {warning}"));
+        context.note(&format!("warning: {warning}"));
     }
     Ok(declared)
 }
@@ -273,15 +272,9 @@ fn check_required_flags(plan: &EnvironmentPlan, doing: &str, command: &str) -> R
     } else {
         ""
     };
-    let answer = ErrorResponse {
-        code: Code::FailedPrecondition,
-        message: format!("nothing was changed. {}", reasons.join("; ")),
-        reason: String::new(),
-        fields: Vec::new(),
-        violations: Vec::new(),
-        remedies: vec![format!("to allow it{warning}: {command} {}", flags.join(" "))],
-        retry_after: None,
-    };
+    let status = tonic::Status::failed_precondition(format!("nothing was changed. {}", reasons.join("; ")));
+    let mut answer = ErrorResponse::from_status(&status);
+    answer.remedies = vec![format!("to allow it{warning}: {command} {}", flags.join(" "))];
     Err(Failure::Rejected {
         action: doing.to_owned(),
         answer: Box::new(answer),
@@ -310,10 +303,10 @@ fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) ->
 }
 
 async fn warn_about_keys(context: &Context) {
-    let response = context.client.call("get the SSH keys", SetSshKeysRequest::default());
+    let response = context.call("get the SSH keys", SetSshKeysRequest::default());
     // A user who may not read the keys gets no warning.
     if response.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
-        context.screen.print_note(
+        context.note(
             "warning: you will not be able to log in to new VMs without ssh_keys, because the cluster has no SSH keys \
              either: plasmavmc cluster ssh-keys --add ~/.ssh/id_ed25519.pub",
         );
@@ -325,11 +318,8 @@ pub async fn run(context: &Context, command: EnvironmentCommand) -> Result<(), F
         EnvironmentCommand::List => list(context).await,
         EnvironmentCommand::Forget { name } => {
             let request = ForgetEnvironmentRequest { name: name.clone() };
-            context
-                .client
-                .call(&format!("forget environment {name}"), request)
-                .await?;
-            context.screen.print_note(&format!(
+            context.call(&format!("forget environment {name}"), request).await?;
+            context.note(&format!(
                 "environment {name} is no longer tracked; its objects were not deleted"
             ));
             Ok(())
@@ -339,31 +329,23 @@ pub async fn run(context: &Context, command: EnvironmentCommand) -> Result<(), F
 
 async fn list(context: &Context) -> Result<(), Failure> {
     let screen = &context.screen;
-    let answer = context
-        .client
-        .call("list environments", ListEnvironmentsRequest {})
-        .await?;
+    let answer = context.call("list environments", ListEnvironmentsRequest {}).await?;
     if answer.environments.is_empty() {
         screen.print_note("no environments; create one with: plasmavmc apply -f FILE");
     }
     screen.print_list(&answer.environments, || {
-        let mut table = Table::new(&["NAME", "APPLIED", "BY", "OBJECTS"]);
-        for environment in &answer.environments {
-            let objects = environment.objects.iter();
-            let objects: Vec<String> = objects
-                .map(|object| format!("{}/{}", object.kind, object.name))
-                .collect();
-            table.add_row(vec![
-                environment.name.as_str().into(),
-                age(screen.now_ms, environment.applied_at_ms).into(),
-                environment.applied_by.as_str().into(),
-                objects.join(" ").into(),
-            ]);
-        }
-        match table.is_empty() {
-            true => String::new(),
-            false => table.render(screen.colours),
-        }
+        let table = Table::new(&answer.environments)
+            .column("NAME", |environment| &environment.name)
+            .column("APPLIED", |environment| age(screen.now_ms, environment.applied_at_ms))
+            .column("BY", |environment| &environment.applied_by)
+            .column("OBJECTS", |environment| {
+                let objects = environment.objects.iter();
+                let objects: Vec<String> = objects
+                    .map(|object| format!("{}/{}", object.kind, object.name))
+                    .collect();
+                objects.join(" ")
+            });
+        table.render_or(screen.colours, "")
     })
 }
 

@@ -156,6 +156,11 @@ impl Failure {
         }
     }
 
+    pub fn stream_broken(action: impl Into<String>, why: impl Into<String>) -> Self {
+        let (action, why) = (action.into(), why.into());
+        Failure::StreamBroken { action, why }
+    }
+
     /// Wraps a server's error response.
     pub fn refused(action: impl Into<String>, status: &Status) -> Self {
         Failure::Rejected {

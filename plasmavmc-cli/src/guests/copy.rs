@@ -4,25 +4,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use plasmavmc_proto::api::{Progress, ReadGuestFileRequest, WriteGuestFileRequest};
+use plasmavmc_proto::api::{ReadGuestFileRequest, WriteGuestFileRequest};
 use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{client, failure_from_status};
+use super::client;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::parse_vm;
 use crate::private_file::PrivateFile;
 use crate::progress::ProgressLine;
+use crate::transfer::{CHUNK_TIMEOUT, MAX_QUEUED_CHUNKS, failure_from_status, send_chunks, timeout_failure};
 
-const CHUNK_BYTES: usize = 256 * 1024;
-/// How many chunks may be queued for the server.
-const MAX_QUEUED_CHUNKS: usize = 4;
-/// How long the server may take for a chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The progress of a copy that takes longer is shown.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// Excludes setuid, setgid and sticky bits, so a copied program gains no privileges.
@@ -126,53 +122,18 @@ async fn put(
     };
     let mut client = client(context, &action).await?;
     let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let to_message = |data| WriteGuestFileRequest {
+        data,
+        ..Default::default()
+    };
+    let on_progress = |done_bytes| progress.show(done_bytes, found.len());
     tokio::select! {
         answer = client.write_guest_file(ReceiverStream::new(queue)) => match answer {
             Ok(_) => Ok(()),
             Err(status) => Err(failure_from_status(&action, &status)),
         },
         // What is added to the file meanwhile is not part of it.
-        failure = send_chunks(file.take(found.len()), first, chunks, progress) => Err(failure),
-    }
-}
-
-/// Returns only if something is wrong: otherwise the server answers first.
-async fn send_chunks(
-    mut file: impl AsyncRead + Unpin,
-    first: WriteGuestFileRequest,
-    chunks: mpsc::Sender<WriteGuestFileRequest>,
-    progress: &mut CopyProgress<'_>,
-) -> Failure {
-    let (mut done_bytes, total_bytes) = (0, first.file_bytes.unwrap_or_default());
-    let mut next = first;
-    loop {
-        done_bytes += next.data.len() as u64;
-        match timeout(CHUNK_TIMEOUT, chunks.send(next)).await {
-            Ok(Ok(())) => progress.show(done_bytes, total_bytes),
-            // The server has stopped reading. Its answer says why.
-            Ok(Err(_)) => break,
-            Err(_) => return timeout_failure(&progress.action),
-        }
-        let mut data = vec![0; CHUNK_BYTES];
-        match file.read(&mut data).await {
-            Ok(0) => break,
-            Ok(count) => data.truncate(count),
-            Err(error) => return Failure::io(progress.action.as_str(), error),
-        }
-        next = WriteGuestFileRequest {
-            data,
-            ..Default::default()
-        };
-    }
-    drop(chunks);
-    sleep(CHUNK_TIMEOUT).await;
-    timeout_failure(&progress.action)
-}
-
-fn timeout_failure(action: &str) -> Failure {
-    Failure::StreamBroken {
-        action: action.to_owned(),
-        why: format!("the server did not respond for {} s", CHUNK_TIMEOUT.as_secs()),
+        failure = send_chunks(&action, file.take(found.len()), chunks, first, to_message, on_progress) => Err(failure),
     }
 }
 
@@ -200,10 +161,7 @@ impl<'a> CopyProgress<'a> {
         }
         let line = self.line.get_or_insert_with(|| ProgressLine::new(&self.context.screen));
         line.set_message(self.action.clone());
-        line.set_progress(Progress {
-            done_bytes,
-            total_bytes,
-        });
+        line.set_progress(done_bytes, total_bytes);
     }
 }
 

@@ -9,9 +9,10 @@ use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse};
 use tokio::time::timeout;
 use tonic::{Response, Streaming};
 
-use super::{client, failure_from_status};
+use super::client;
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
+use crate::transfer::failure_from_status;
 
 /// Servers accept requests of 1 MiB.
 const MAX_INPUT_BYTES: usize = 1_000_000;
@@ -77,10 +78,7 @@ async fn collect_output(
     begun: impl Future<Output = Result<Streaming<ExecInGuestResponse>, Failure>>,
 ) -> Result<ExecOutput, Failure> {
     let limit = Duration::from_secs(timeout_s.into()) + GRACE;
-    let broke_off = |why: String| Failure::StreamBroken {
-        action: action.to_owned(),
-        why,
-    };
+    let broke_off = |why: String| Failure::stream_broken(action, why);
     let read = async {
         let (mut chunks, mut stdout, mut stderr) = (begun.await?, Vec::new(), Vec::new());
         while let Some(chunk) = chunks
@@ -134,9 +132,7 @@ fn finish(context: &Context, action: &str, output: &ExecOutput) -> Result<(), Fa
     write_output(&mut io::stdout().lock(), &output.stdout)?;
     write_output(&mut io::stderr().lock(), &output.stderr)?;
     if output.is_truncated {
-        context
-            .screen
-            .print_note("the output was truncated: it exceeded the guest agent's limit");
+        context.note("the output was truncated: it exceeded the guest agent's limit");
     }
     match output.exit {
         Some(End::ExitCode(0)) => Ok(()),
@@ -144,10 +140,10 @@ fn finish(context: &Context, action: &str, output: &ExecOutput) -> Result<(), Fa
         Some(End::ExitCode(code)) => std::process::exit(code),
         // As a shell reports it.
         Some(End::Signal(signal)) => std::process::exit(128 + signal),
-        None => Err(Failure::StreamBroken {
-            action: action.to_owned(),
-            why: "the guest did not report an exit status".to_owned(),
-        }),
+        None => Err(Failure::stream_broken(
+            action,
+            "the guest did not report an exit status",
+        )),
     }
 }
 

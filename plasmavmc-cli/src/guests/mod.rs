@@ -3,20 +3,19 @@
 mod copy;
 mod exec;
 
-use std::future::ready;
 use std::time::Duration;
 
 use plasmavmc_proto::api::guest_part::State;
 use plasmavmc_proto::api::guest_service_client::GuestServiceClient;
 use plasmavmc_proto::api::{CheckGuestRequest, DescribeGuestRequest, GuestHealth, RepairGuestRequest};
 use tokio::time::timeout;
-use tonic::Status;
 
 use crate::args::GuestCommand;
-use crate::client::{Channel, MAX_RESPONSE_BYTES, is_retryable};
+use crate::client::{Channel, MAX_RESPONSE_BYTES};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{channel_text, health_text, info_text};
+use crate::transfer::failure_from_status;
 
 /// A repair takes some seconds, and longer in a guest that is busy or gets plasmavmc-agent.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
@@ -33,7 +32,7 @@ pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure
             let action = format!("get guest information for {vm}");
             let request = DescribeGuestRequest { id: vm };
             let info = context.client.call_slow(&action, request).await?;
-            context.screen.print_one(&info, || info_text(&info))
+            context.print(&info, || info_text(&info))
         }
         GuestCommand::Exec { vm, command } => exec::run(context, vm, command).await,
         GuestCommand::Cp { from, to } => copy::run(context, &from, &to).await,
@@ -54,7 +53,7 @@ async fn check(context: &Context, vm: String) -> Result<GuestHealth, Failure> {
 async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
     let action = format!("repair the guest of {vm}");
     let mut client = client(context, &action).await?;
-    context.screen.print_note(&format!("checking the guest of {vm}"));
+    context.note(&format!("checking the guest of {vm}"));
     let Ok(answer) = timeout(REPAIR_TIMEOUT, client.repair_guest(RepairGuestRequest { id: vm })).await else {
         let why = format!("timed out after {} s", REPAIR_TIMEOUT.as_secs());
         return Err(Failure::StreamBroken { action, why });
@@ -92,18 +91,6 @@ fn require_parts_healthy(health: &GuestHealth, is_selected: impl Fn(&str) -> boo
 
 /// A client for one reachable server. Its calls are not retried on another server, which might execute them twice.
 async fn client(context: &Context, action: &str) -> Result<GuestServiceClient<Channel>, Failure> {
-    let channel = context
-        .client
-        .try_servers(action, None, |channel, _| ready(Ok(channel)));
+    let channel = context.client.connect(action);
     Ok(GuestServiceClient::new(channel.await?).max_decoding_message_size(MAX_RESPONSE_BYTES))
-}
-
-fn failure_from_status(action: &str, status: &Status) -> Failure {
-    match is_retryable(status) && status.details().is_empty() {
-        true => Failure::StreamBroken {
-            action: action.to_owned(),
-            why: status.message().to_owned(),
-        },
-        false => Failure::refused(action, status),
-    }
 }

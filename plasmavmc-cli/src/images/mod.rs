@@ -21,10 +21,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
     match command {
         ImageCommand::List { available: false } => list(context).await,
         ImageCommand::List { available: true } => {
-            let answer = context
-                .client
-                .call("list available images", ListOffersRequest {})
-                .await?;
+            let answer = context.call("list available images", ListOffersRequest {}).await?;
             let offers = answer.offers;
             context
                 .screen
@@ -53,16 +50,14 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
                 replace,
                 generation: 0,
             };
-            let operation = context.client.call(&action, request).await?;
+            let operation = context.call(&action, request).await?;
             finish(context, operation, ImageFormat::Qcow2, wait).await
         }
         ImageCommand::Delete { name } => {
             let action = format!("delete image {name}");
             let request = DeleteImageRequest { name: name.clone() };
-            context.client.call(&action, request).await?;
-            context
-                .screen
-                .print_note(&format!("deleted image {name}; disks created from it are not affected"));
+            context.call(&action, request).await?;
+            context.note(&format!("deleted image {name}; disks created from it are not affected"));
             Ok(())
         }
     }
@@ -70,7 +65,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
 
 async fn list_images(context: &Context) -> Result<Vec<Image>, Failure> {
     let request = ListImagesRequest { stale: false };
-    Ok(context.client.call("list images", request).await?.images)
+    Ok(context.call("list images", request).await?.images)
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
@@ -99,7 +94,7 @@ async fn pull(
         pool: args.pool.unwrap_or_default(),
         replace: args.replace,
     };
-    let operation = context.client.call(&action, request).await?;
+    let operation = context.call(&action, request).await?;
     finish(context, operation, format, args.wait).await
 }
 
@@ -166,9 +161,7 @@ pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failu
 /// Pulls a disk's image into the disk's pool. If a pull is already in progress, waits for it.
 async fn pull_for_disk(context: &Context, disk: &Disk) -> Result<(), Failure> {
     let name = &disk.image;
-    context
-        .screen
-        .print_note(&format!("image {name} not found in the cluster; pulling it first"));
+    context.note(&format!("image {name} not found in the cluster; pulling it first"));
     let location = disk.location.as_ref().and_then(|location| location.location.as_ref());
     let pool = match location {
         Some(Location::Volume(volume)) => volume.pool.clone(),
@@ -179,6 +172,6 @@ async fn pull_for_disk(context: &Context, disk: &Disk) -> Result<(), Failure> {
         pool,
         ..PullImageRequest::default()
     };
-    let operation = context.client.call(&format!("pull image {name}"), request).await?;
+    let operation = context.call(&format!("pull image {name}"), request).await?;
     progress::wait_for(context, operation).await.map(drop)
 }

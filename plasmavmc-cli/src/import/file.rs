@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use plasmavmc_proto::api::nic::Network;
-use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel, Progress};
+use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel};
 use plasmavmc_types::VmDefaults;
 
 use super::definition::{DiskFile, VmDefinition};
@@ -46,7 +46,7 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
         &args.arrival,
     )
     .await?;
-    context.screen.print_note(&summary(vm));
+    context.note(&summary(vm));
     let sends = async {
         let mut upload = VmUpload::begin(context, vm, &definition.uuid, &args.arrival).await?;
         let mut line = ProgressLine::new(&context.screen);
@@ -69,9 +69,9 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
     if vm.disks.iter().any(|disk| disk.bus() == DiskBus::Sata) {
         let hint = "if the guest cannot find its disk (cloud images have no SATA driver), import it \
              again with --virtio";
-        context.screen.print_note(hint);
+        context.note(hint);
     }
-    context.screen.print_one(&ended, || {
+    context.print(&ended, || {
         format!(
             "{}; to view its screen: plasmavmc vm screen {}",
             imported_message(vm),
@@ -248,10 +248,7 @@ async fn upload_disk(
             .map_err(|error| Failure::io("read a temporary file", error))?
         {
             upload.write(disk, done_bytes, data).await?;
-            line.set_progress(Progress {
-                done_bytes,
-                total_bytes,
-            });
+            line.set_progress(done_bytes, total_bytes);
         }
     }
     Ok(())

@@ -18,8 +18,7 @@ mod sandbox;
 mod upload;
 
 use plasmavmc_proto::api;
-use plasmavmc_proto::api::disk_location::Location;
-use plasmavmc_proto::api::{CreateVmRequest, DiskLocation, ListVmsRequest};
+use plasmavmc_proto::api::{CreateVmRequest, ListVmsRequest};
 
 use crate::args::{ArrivalArgs, ImportCommand};
 use crate::context::Context;
@@ -53,14 +52,12 @@ async fn apply_options(
     vm.name = args.name.clone().unwrap_or(vm.name.clone());
     vm.powered_off |= args.no_start;
     for disk in &mut vm.disks {
-        let (pool, volume) = (args.pool.clone(), disk.name.clone());
-        let location = Some(Location::Volume(api::Volume { pool, volume }));
-        disk.location = Some(DiskLocation { location });
+        disk.location = Some(crate::parse::volume_location(&args.pool, &disk.name));
     }
     for (nic, network) in vm.nics.iter_mut().zip(args.network.iter().cycle()) {
         nic.network = Some(api::nic::Network::Named(network.clone()));
     }
-    let tell = |note: &String| context.screen.print_note(&format!("note: {note}"));
+    let tell = |note: &String| context.note(&format!("note: {note}"));
     notes.iter().for_each(tell);
     let others = all_vms(context, ListVmsRequest::default()).await?;
     if others.iter().any(|other| other.vmid == vm.vmid) {

@@ -8,7 +8,6 @@
 use std::cell::Cell;
 
 use plasmavmc_proto::api;
-use plasmavmc_proto::api::Progress;
 
 use super::proxmox_host::{ProxmoxVm, RemoteVolume, VolumeFrame};
 use super::upload::VmUpload;
@@ -169,10 +168,7 @@ async fn copy_pass(
                 )));
             }
         };
-        line.set_progress(Progress {
-            done_bytes: offset,
-            total_bytes,
-        });
+        line.set_progress(offset, total_bytes);
         upload.write(&disk.name, offset, data).await?;
     }
 }

@@ -1,6 +1,5 @@
 //! Sends a new VM and the data of its disks to the cluster.
 
-use std::future::ready;
 use std::time::Duration;
 
 use plasmavmc_proto::api::transfer_service_client::TransferServiceClient;
@@ -43,10 +42,7 @@ impl VmUpload {
         };
         // The queue is empty.
         let _ = messages.try_send(first);
-        let channel = context
-            .client
-            .try_servers(ACTION, None, |channel, _| ready(Ok(channel)))
-            .await?;
+        let channel = context.client.connect(ACTION).await?;
         let called = TransferServiceClient::new(channel)
             .import_vm(ReceiverStream::new(queue))
             .await;
@@ -127,8 +123,5 @@ fn with_advice(status: &Status) -> Failure {
 }
 
 fn no_response_error() -> Failure {
-    Failure::StreamBroken {
-        action: "the import".to_owned(),
-        why: "the server stopped responding".to_owned(),
-    }
+    Failure::stream_broken("the import", "the server stopped responding")
 }

@@ -37,16 +37,11 @@ pub async fn run(context: &Context, command: KvCommand) -> Result<(), Failure> {
 
 async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
     let action = format!("get key {key}");
-    let response = context
-        .client
-        .call(
-            &action,
-            GetRequest {
-                key: key.as_bytes().to_vec(),
-                stale,
-            },
-        )
-        .await?;
+    let request = GetRequest {
+        key: key.as_bytes().to_vec(),
+        stale,
+    };
+    let response = context.call(&action, request).await?;
     let Some(pair) = response.kv else {
         let status = tonic::Status::not_found(format!("key not found (at revision {})", response.revision));
         return Err(Failure::refused(action, &status));
@@ -76,7 +71,7 @@ async fn range(
             stale,
             keys_only,
         };
-        let page = context.client.call("list keys", request).await?;
+        let page = context.call("list keys", request).await?;
         revision = page.revision;
         let is_last = !page.more || page.kvs.is_empty();
         pairs.extend(page.kvs);
@@ -101,27 +96,15 @@ fn to_node(pair: &KeyValue, keys_only: bool) -> Node {
 }
 
 fn table(pairs: &[KeyValue], keys_only: bool, colours: bool) -> String {
-    let headings: &[&'static str] = if keys_only {
-        &["REVISION", "VERSION", "KEY"]
-    } else {
-        &["REVISION", "VERSION", "KEY", "VALUE"]
-    };
-    let mut table = Table::new(headings);
-    for pair in pairs {
-        let mut row = vec![
-            Cell::number(pair.mod_revision),
-            Cell::number(pair.version),
-            String::from_utf8_lossy(&pair.key).into_owned().into(),
-        ];
-        if !keys_only {
+    let mut table = Table::new(pairs)
+        .column("REVISION", |pair| Cell::number(pair.mod_revision))
+        .column("VERSION", |pair| Cell::number(pair.version))
+        .column("KEY", |pair| String::from_utf8_lossy(&pair.key));
+    if !keys_only {
+        table = table.column("VALUE", |pair| {
             let value = crate::fields::without_defaults(&display_value(&pair.key, &pair.value));
-            row.push(serde_json::to_string(&value).unwrap_or_default().into());
-        }
-        table.add_row(row);
+            serde_json::to_string(&value).unwrap_or_default()
+        });
     }
-    if table.is_empty() {
-        String::new()
-    } else {
-        table.render(colours)
-    }
+    table.render_or(colours, "")
 }

@@ -2,15 +2,9 @@
 //!
 //! They are written out here, because this crate must not depend on the store.
 
-use std::time::Duration;
-
 use prost::Message;
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Request, Status};
-use tonic_prost::ProstCodec;
 
-use crate::client::{Channel, MAX_RESPONSE_BYTES, UnaryCall};
+use crate::client::UnaryCall;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct KeyValue {
@@ -70,43 +64,10 @@ pub struct RangeResponse {
 
 impl UnaryCall for GetRequest {
     type Answer = GetResponse;
-
-    fn request_id(&self) -> Option<&str> {
-        None
-    }
-
-    async fn send(self, channel: Channel, timeout: Duration) -> Result<GetResponse, Status> {
-        unary(channel, "/chainfire.Kv/Get", self, timeout).await
-    }
+    const PATH: &'static str = "/chainfire.Kv/Get";
 }
 
 impl UnaryCall for RangeRequest {
     type Answer = RangeResponse;
-
-    fn request_id(&self) -> Option<&str> {
-        None
-    }
-
-    async fn send(self, channel: Channel, timeout: Duration) -> Result<RangeResponse, Status> {
-        unary(channel, "/chainfire.Kv/Range", self, timeout).await
-    }
-}
-
-async fn unary<Q, A>(channel: Channel, path: &'static str, message: Q, timeout: Duration) -> Result<A, Status>
-where
-    Q: Message + Send + Sync + 'static,
-    A: Message + Default + Send + Sync + 'static,
-{
-    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-    client
-        .ready()
-        .await
-        .map_err(|error| Status::from_error(Box::new(error)))?;
-    let mut request = Request::new(message);
-    request.set_timeout(timeout);
-    let codec: ProstCodec<Q, A> = ProstCodec::default();
-    Ok(client
-        .unary(request, PathAndQuery::from_static(path), codec)
-        .await?
-        .into_inner())
+    const PATH: &'static str = "/chainfire.Kv/Range";
 }

@@ -61,33 +61,19 @@ pub struct DiskArg {
 impl DiskArg {
     /// The disk that a guest boots from, made from an image of the cluster. Without a size, the image decides.
     pub fn root(image: String, size_mb: Option<u64>, pool: Option<String>) -> Self {
-        let has_location = pool.is_some();
-        let volume = Volume {
-            pool: pool.unwrap_or_else(|| DEFAULT_POOL.to_owned()),
-            volume: String::new(),
-        };
-        let disk = Disk {
+        Self::from_disk(Disk {
             name: "root".to_owned(),
-            location: Some(DiskLocation {
-                location: Some(disk_location::Location::Volume(volume)),
-            }),
+            location: pool.map(|pool| volume_location(&pool, "")),
             size_mb: size_mb.unwrap_or(0),
             image,
             ..Disk::default()
-        };
-        Self { disk, has_location }
+        })
     }
 
     /// A disk from a spec file. Without a location, it is a volume in the default pool.
     pub fn from_disk(mut disk: Disk) -> Self {
         let has_location = disk.location.is_some();
-        let volume = Volume {
-            pool: DEFAULT_POOL.to_owned(),
-            volume: String::new(),
-        };
-        disk.location.get_or_insert(DiskLocation {
-            location: Some(disk_location::Location::Volume(volume)),
-        });
+        disk.location.get_or_insert_with(|| volume_location(DEFAULT_POOL, ""));
         Self { disk, has_location }
     }
 
@@ -102,13 +88,7 @@ impl DiskArg {
             }
         });
         if let Some(pool) = pool.filter(|_| !self.has_location) {
-            let volume = Volume {
-                pool,
-                volume: String::new(),
-            };
-            self.disk.location = Some(DiskLocation {
-                location: Some(disk_location::Location::Volume(volume)),
-            });
+            self.disk.location = Some(volume_location(&pool, ""));
         }
         self
     }
@@ -194,19 +174,11 @@ fn location(pairs: &mut OptionList<'_>) -> Result<DiskLocation, String> {
             return Err("image requires pool and cannot be used with path".to_owned());
         }
         (Some(path), None) => path_location(path, "path")?,
-        (None, Some(pool)) => disk_location::Location::Volume(Volume {
-            pool: pool.to_owned(),
-            volume: pairs.take("volume").unwrap_or_default().to_owned(),
-        }),
+        (None, Some(pool)) => volume_location(pool, pairs.take("volume").unwrap_or_default()),
         (None, None) if has_volume => return Err("volume requires pool; add pool=default".to_owned()),
-        (None, None) => disk_location::Location::Volume(Volume {
-            pool: DEFAULT_POOL.to_owned(),
-            volume: String::new(),
-        }),
+        (None, None) => volume_location(DEFAULT_POOL, ""),
     };
-    Ok(DiskLocation {
-        location: Some(location),
-    })
+    Ok(location)
 }
 
 /// The id of the deleted VM that left the volume behind. An id, because the name of a deleted VM is no longer known.
@@ -234,29 +206,31 @@ fn backing(pairs: &mut OptionList<'_>) -> Result<Vec<BackingImage>, String> {
     }
     let location = match from.split_once(':') {
         Some((pool, volume)) if !from.starts_with('/') && !pool.is_empty() && !volume.is_empty() => {
-            disk_location::Location::Volume(Volume {
-                pool: pool.to_owned(),
-                volume: volume.to_owned(),
-            })
+            volume_location(pool, volume)
         }
         _ => path_location(from, "from")?,
     };
     let image = BackingImage {
-        location: Some(DiskLocation {
-            location: Some(location),
-        }),
+        location: Some(location),
         format: format.unwrap_or_default().into(),
     };
     Ok(vec![image])
 }
 
 /// The file is on a host, not on this machine, so a relative path would have no meaning there.
-fn path_location(path: &str, key: &str) -> Result<disk_location::Location, String> {
+fn path_location(path: &str, key: &str) -> Result<DiskLocation, String> {
     if path.starts_with('/') {
-        Ok(disk_location::Location::Path(path.to_owned()))
+        let location = Some(disk_location::Location::Path(path.to_owned()));
+        Ok(DiskLocation { location })
     } else {
         Err(format!("{key} is {path:?}; expected an absolute path on the host"))
     }
+}
+
+pub fn volume_location(pool: &str, volume: &str) -> DiskLocation {
+    let (pool, volume) = (pool.to_owned(), volume.to_owned());
+    let location = Some(disk_location::Location::Volume(Volume { pool, volume }));
+    DiskLocation { location }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ mod ready;
 mod size;
 
 pub use check::{RebootCheck, parse_check};
-pub use disk::{DiskArg, parse_disk};
+pub use disk::{DiskArg, parse_disk, volume_location};
 pub use flag_names::with_flag_names;
 pub use image::{format_of_file, image_name_of_file, parse_image, parse_image_format};
 pub use label::{parse_label, parse_label_change};

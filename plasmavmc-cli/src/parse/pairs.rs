@@ -11,18 +11,20 @@ pub struct OptionList<'a> {
 impl<'a> OptionList<'a> {
     /// `flags` are keys that need no value; they then read as `true`.
     pub fn parse(text: &'a str, keys: &[&str], flags: &[&str]) -> Result<Self, String> {
+        let allowed = allowed_options(keys, flags);
         let mut values = BTreeMap::new();
         for part in text.split(',') {
             let (key, value) = match part.split_once('=') {
                 Some((key, value)) => (key, value),
                 None if flags.contains(&part) => (part, "true"),
-                None => return Err(missing_value_error(part, keys, flags)),
+                None if part.is_empty() => {
+                    return Err(format!("empty option or extra comma; expected one of {allowed}"));
+                }
+                None if keys.contains(&part) => return Err(format!("{part} has no value; use {part}=...")),
+                None => return Err(format!("unknown option {part:?}; expected one of {allowed}")),
             };
             if !keys.contains(&key) && !flags.contains(&key) {
-                return Err(format!(
-                    "unknown option {key:?}; expected one of {}",
-                    allowed_options(keys, flags)
-                ));
+                return Err(format!("unknown option {key:?}; expected one of {allowed}"));
             }
             if value.is_empty() {
                 return Err(format!("{key} has no value"));
@@ -59,22 +61,6 @@ impl<'a> OptionList<'a> {
         Ok(self
             .take_choice(key, &[("true", true), ("false", false)])?
             .unwrap_or(false))
-    }
-}
-
-fn missing_value_error(part: &str, keys: &[&str], flags: &[&str]) -> String {
-    if part.is_empty() {
-        format!(
-            "empty option or extra comma; expected one of {}",
-            allowed_options(keys, flags)
-        )
-    } else if keys.contains(&part) {
-        format!("{part} has no value; use {part}=...")
-    } else {
-        format!(
-            "unknown option {part:?}; expected one of {}",
-            allowed_options(keys, flags)
-        )
     }
 }
 

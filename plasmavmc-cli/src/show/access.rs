@@ -39,24 +39,16 @@ pub fn limits_text(limits: Option<&Limits>) -> String {
 }
 
 pub fn users_table(users: &[User], colours: bool) -> String {
-    if users.is_empty() {
-        return String::new();
-    }
-    let mut table = Table::new(&["NAME", "ROLE", "ADDED", "EXPIRES", "VMS"]);
-    for user in users {
-        let until = match user.expires_at_ms {
+    Table::new(users)
+        .column("NAME", |user| &user.name)
+        .column("ROLE", |user| role_name(user.role()))
+        .column("ADDED", |user| format_timestamp(user.created_at_ms))
+        .column("EXPIRES", |user| match user.expires_at_ms {
             0 => "never".to_owned(),
             at => format_timestamp(at),
-        };
-        table.add_row(vec![
-            user.name.clone().into(),
-            role_name(user.role()).into(),
-            format_timestamp(user.created_at_ms).into(),
-            until.into(),
-            limits_text(user.only.as_ref()).into(),
-        ]);
-    }
-    table.render(colours)
+        })
+        .column("VMS", |user| limits_text(user.only.as_ref()))
+        .render_or(colours, "")
 }
 
 #[cfg(test)]

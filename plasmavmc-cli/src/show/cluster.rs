@@ -79,18 +79,14 @@ fn failover_text(status: &ClusterStatus) -> String {
 }
 
 pub fn host_loss_table(fates: &[VmFate], colours: bool) -> String {
-    if fates.is_empty() {
-        return "no VMs would be affected".to_owned();
-    }
-    let mut table = Table::new(&["VM", "WOULD RUN ON", "OUTCOME"]);
-    for fate in fates {
-        let host = match fate.host.as_str() {
+    Table::new(fates)
+        .column("VM", |fate| &fate.vm)
+        .column("WOULD RUN ON", |fate| match fate.host.as_str() {
             "" => Cell::styled("nowhere", CellStyle::Bad),
             host => Cell::styled(host, CellStyle::Good),
-        };
-        table.add_row(vec![fate.vm.clone().into(), host, fate.text.clone().into()]);
-    }
-    table.render(colours)
+        })
+        .column("OUTCOME", |fate| &fate.text)
+        .render_or(colours, "no VMs would be affected")
 }
 
 /// The failover timings, and the hosts whose heartbeats report different ones.
@@ -114,21 +110,19 @@ fn timings_lines(detail: &mut DetailView, status: &ClusterStatus) {
 /// The changed timings, old and new.
 pub fn timings_table(answer: &SetTimingsResponse, colours: bool) -> String {
     let (before, after) = (answer.before.unwrap_or_default(), answer.after.unwrap_or_default());
-    let mut table = Table::new(&["TIMING", "OLD", "NEW"]);
     let rows = [
         ("heartbeat", before.heartbeat_ms, after.heartbeat_ms),
         ("freeze-after", before.freeze_after_ms, after.freeze_after_ms),
         ("failover-after", before.failover_after_ms, after.failover_after_ms),
     ];
-    for (name, was, is) in rows {
-        let tone = if was == is { CellStyle::Plain } else { CellStyle::Good };
-        table.add_row(vec![
-            name.to_owned().into(),
-            format_duration_ms(was).into(),
-            Cell::styled(format_duration_ms(is), tone),
-        ]);
-    }
-    table.render(colours)
+    Table::new(&rows)
+        .column("TIMING", |&(name, ..)| name)
+        .column("OLD", |&(_, old, _)| format_duration_ms(old))
+        .column("NEW", |&(_, old, new)| {
+            let style = if old == new { CellStyle::Plain } else { CellStyle::Good };
+            Cell::styled(format_duration_ms(new), style)
+        })
+        .render(colours)
 }
 
 /// The impact of a host failure. Long lists are truncated; the API returns them in full.
@@ -156,25 +150,17 @@ fn role_text(member: &ClusterMember) -> String {
 }
 
 pub fn members_table(members: &[ClusterMember], colours: bool) -> String {
-    let mut table = Table::new(&["MEMBER", "NAME", "ROLE", "REACHABLE", "ADDRESS"]);
-    for member in members {
-        let role = if member.role == "leader" {
-            CellStyle::Good
-        } else {
-            CellStyle::Plain
-        };
-        let reachable = if member.is_reachable {
-            Cell::styled("yes", CellStyle::Plain)
-        } else {
-            Cell::styled("no", CellStyle::Bad)
-        };
-        table.add_row(vec![
-            Cell::number(member.id),
-            member.name.clone().into(),
-            Cell::styled(role_text(member), role),
-            reachable,
-            member.address.clone().into(),
-        ]);
-    }
-    table.render(colours)
+    Table::new(members)
+        .column("MEMBER", |member| Cell::number(member.id))
+        .column("NAME", |member| &member.name)
+        .column("ROLE", |member| match member.role == "leader" {
+            true => Cell::styled(role_text(member), CellStyle::Good),
+            false => Cell::styled(role_text(member), CellStyle::Plain),
+        })
+        .column("REACHABLE", |member| match member.is_reachable {
+            true => Cell::styled("yes", CellStyle::Plain),
+            false => Cell::styled("no", CellStyle::Bad),
+        })
+        .column("ADDRESS", |member| &member.address)
+        .render(colours)
 }

@@ -13,15 +13,14 @@ const MAX_CLOCK_SKEW_MS: u64 = 1000;
 
 /// A table of components, followed by remedies.
 pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
-    let mut table = Table::new(&["PART", "STATE", "PROBLEM"]);
-    for part in &health.parts {
-        let state = match part.state() {
+    let table = Table::new(&health.parts)
+        .column("PART", |part| &part.name)
+        .column("STATE", |part| match part.state() {
             State::Ok => Cell::styled("ok", CellStyle::Good),
             State::Broken => Cell::styled("broken", CellStyle::Bad),
             State::Unknown | State::Unspecified => Cell::styled("unknown", CellStyle::Warning),
-        };
-        table.add_row(vec![part.name.clone().into(), state, part.problem.clone().into()]);
-    }
+        })
+        .column("PROBLEM", |part| &part.problem);
     let mut lines = vec![table.render(colours)];
     lines.extend(remedies(&health.parts));
     lines.push(match health.boot_id.as_str() {

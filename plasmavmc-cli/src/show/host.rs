@@ -32,101 +32,98 @@ fn mode_text(host: &Host) -> (&'static str, CellStyle) {
 }
 
 pub fn hosts_table(hosts: &[Host], colours: bool) -> String {
-    let mut table = Table::new(&[
-        "NAME",
-        "STATE",
-        "MODE",
-        "VMS",
-        "VCPUS",
-        "MEMORY",
-        "ACCELERATOR",
-        "ADDRESS",
-    ]);
-    for host in hosts {
-        let (state, state_tone) = state_text(host);
-        let (mode, mode_tone) = mode_text(host);
-        let accelerator = host.accelerator.split([' ', ':', ',']).next().unwrap_or_default();
-        // A witness runs no VMs.
-        let usage_cell = |text: String| match host.state() {
-            host::State::Witness => Cell::number("-"),
-            _ => Cell::number(text),
-        };
-        let (used_mb, memory_mb) = (format_size_mb(host.memory_used_mb), format_size_mb(host.memory_mb));
-        table.add_row(vec![
-            host.name.clone().into(),
-            Cell::styled(state, state_tone),
-            Cell::styled(mode, mode_tone),
-            usage_cell(host.vms.to_string()),
-            usage_cell(format!("{}/{}", host.vcpus_used, host.vcpus)),
-            usage_cell(format!("{used_mb}/{memory_mb}")),
-            accelerator.into(),
-            host.addresses.join(",").into(),
-        ]);
-    }
-    table.render(colours)
+    let usage = |host: &Host, text: String| match host.state() {
+        host::State::Witness => Cell::number("-"),
+        _ => Cell::number(text),
+    };
+    Table::new(hosts)
+        .column("NAME", |host| &host.name)
+        .column("STATE", |host| {
+            let (text, style) = state_text(host);
+            Cell::styled(text, style)
+        })
+        .column("MODE", |host| {
+            let (text, style) = mode_text(host);
+            Cell::styled(text, style)
+        })
+        .column("VMS", |host| usage(host, host.vms.to_string()))
+        .column("VCPUS", |host| {
+            usage(host, format!("{}/{}", host.vcpus_used, host.vcpus))
+        })
+        .column("MEMORY", |host| {
+            usage(
+                host,
+                [host.memory_used_mb, host.memory_mb].map(format_size_mb).join("/"),
+            )
+        })
+        .column("ACCELERATOR", |host| {
+            host.accelerator.split([' ', ':', ',']).next().unwrap_or_default()
+        })
+        .column("ADDRESS", |host| host.addresses.join(","))
+        .render(colours)
 }
 
 pub fn moves_table(moves: &[BalanceMove], colours: bool) -> String {
-    let mut table = Table::new(&["VM", "FROM", "TO", "TRANSFERS", "GAIN"]);
-    for next in moves {
-        let sends = if next.copies_disks { "disks, memory" } else { "memory" };
-        let cells = [next.vm.as_str(), &next.from, &next.to, sends, &next.gain];
-        table.add_row(cells.map(Cell::from).into());
-    }
-    table.render(colours)
+    Table::new(moves)
+        .column("VM", |next| &next.vm)
+        .column("FROM", |next| &next.from)
+        .column("TO", |next| &next.to)
+        .column("TRANSFERS", |next| match next.copies_disks {
+            true => "disks, memory",
+            false => "memory",
+        })
+        .column("GAIN", |next| &next.gain)
+        .render(colours)
 }
 
 pub fn pools_table(pools: &[Pool], colours: bool) -> String {
-    let mut table = Table::new(&["NAME", "HOST", "SHARED", "FREE", "SIZE", "DIRECTORY"]);
-    for pool in pools {
-        // A host of an older version does not report it.
-        let space_cell = |mb: u64| match pool.directory.as_str() {
-            "" => Cell::number("-"),
-            _ => Cell::number(format_space_mb(mb)),
-        };
-        table.add_row(vec![
-            pool.name.clone().into(),
-            pool.host.clone().into(),
-            if pool.shared { "yes" } else { "no" }.into(),
-            space_cell(pool.free_mb),
-            space_cell(pool.size_mb),
-            pool.directory.clone().into(),
-        ]);
-    }
-    table.render(colours)
+    // A host of an older version does not report its space.
+    let space_cell = |pool: &Pool, mb: u64| match pool.directory.as_str() {
+        "" => Cell::number("-"),
+        _ => Cell::number(format_space_mb(mb)),
+    };
+    Table::new(pools)
+        .column("NAME", |pool| &pool.name)
+        .column("HOST", |pool| &pool.host)
+        .column("SHARED", |pool| if pool.shared { "yes" } else { "no" })
+        .column("FREE", |pool| space_cell(pool, pool.free_mb))
+        .column("SIZE", |pool| space_cell(pool, pool.size_mb))
+        .column("DIRECTORY", |pool| &pool.directory)
+        .render(colours)
 }
 
 pub fn networks_table(networks: &[Network], colours: bool) -> String {
-    let mut table = Table::new(&["NAME", "SUBNET", "BRIDGE", "HOSTS"]);
-    for network in networks {
-        let others = network
-            .bridges
-            .iter()
-            .map(|(host, bridge)| format!("{bridge} on {host}"));
-        let bridge = match network.vlan {
-            0 => network.bridge.clone(),
-            vlan => format!("VLAN {vlan} on {}", network.bridge),
-        };
-        let bridges: Vec<String> = std::iter::once(bridge).chain(others).collect();
-        let hosts = network.hosts.iter().map(|host| match network.cards.get(host) {
-            Some(card) => format!("{host} (card {card})"),
-            None => host.clone(),
-        });
-        let hosts = match (network.hosts.as_slice(), network.bridge.as_str()) {
-            ([], "") => Cell::styled("none", CellStyle::Warning),
-            ([], _) if network.vlan != 0 => Cell::styled("none (no network card for the VLAN)", CellStyle::Warning),
-            ([], _) => Cell::styled("none (bridge not found)", CellStyle::Warning),
-            _ => hosts.collect::<Vec<_>>().join(",").into(),
-        };
-        let isolated = if network.isolated { ", isolated" } else { "" };
-        table.add_row(vec![
-            network.name.clone().into(),
-            format!("{}{isolated}", network.subnet).into(),
-            bridges.join(", ").into(),
-            hosts,
-        ]);
-    }
-    table.render(colours)
+    Table::new(networks)
+        .column("NAME", |network| &network.name)
+        .column("SUBNET", |network| {
+            let isolated = if network.isolated { ", isolated" } else { "" };
+            format!("{}{isolated}", network.subnet)
+        })
+        .column("BRIDGE", |network| {
+            let others = network
+                .bridges
+                .iter()
+                .map(|(host, bridge)| format!("{bridge} on {host}"));
+            let bridge = match network.vlan {
+                0 => network.bridge.clone(),
+                vlan => format!("VLAN {vlan} on {}", network.bridge),
+            };
+            let bridges: Vec<String> = std::iter::once(bridge).chain(others).collect();
+            bridges.join(", ")
+        })
+        .column("HOSTS", |network| {
+            let hosts = network.hosts.iter().map(|host| match network.cards.get(host) {
+                Some(card) => format!("{host} (card {card})"),
+                None => host.clone(),
+            });
+            match (network.hosts.as_slice(), network.bridge.as_str()) {
+                ([], "") => Cell::styled("none", CellStyle::Warning),
+                ([], _) if network.vlan != 0 => Cell::styled("none (no network card for the VLAN)", CellStyle::Warning),
+                ([], _) => Cell::styled("none (bridge not found)", CellStyle::Warning),
+                _ => hosts.collect::<Vec<_>>().join(",").into(),
+            }
+        })
+        .render(colours)
 }
 
 /// Rounded, because file systems rarely have a round size.

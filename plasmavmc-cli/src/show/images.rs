@@ -8,31 +8,24 @@ use super::table::{Cell, Table};
 use crate::parse::format_size_mb;
 
 pub fn images_table(images: &[Image], colours: bool, now_ms: u64) -> String {
-    if images.is_empty() {
-        return String::new();
-    }
-    let mut table = Table::new(&["NAME", "SIZE", "FILE", "USER", "VMS", "AGE", "SOURCE"]);
-    for image in images {
-        table.add_row(vec![
-            image.name.clone().into(),
-            Cell::number(format_size_mb(image.size_mb)),
-            Cell::number(format_bytes(image.file_bytes)),
-            image.user.clone().into(),
-            Cell::number(image.vms.len()),
-            age(now_ms, image.created_at_ms).into(),
-            image.source.clone().into(),
-        ]);
-    }
-    table.render(colours)
+    Table::new(images)
+        .column("NAME", |image| &image.name)
+        .column("SIZE", |image| Cell::number(format_size_mb(image.size_mb)))
+        .column("FILE", |image| Cell::number(format_bytes(image.file_bytes)))
+        .column("USER", |image| &image.user)
+        .column("VMS", |image| Cell::number(image.vms.len()))
+        .column("AGE", |image| age(now_ms, image.created_at_ms))
+        .column("SOURCE", |image| &image.source)
+        .render_or(colours, "")
 }
 
 pub fn catalogue_table(offers: &[Offer], colours: bool) -> String {
-    let mut table = Table::new(&["NAME", "TITLE", "USER", "SOURCE"]);
-    for offer in offers {
-        let cells = [&offer.name, &offer.title, &offer.user, &offer.url];
-        table.add_row(cells.into_iter().map(|cell| Cell::from(cell.as_str())).collect());
-    }
-    table.render(colours)
+    Table::new(offers)
+        .column("NAME", |offer| &offer.name)
+        .column("TITLE", |offer| &offer.title)
+        .column("USER", |offer| &offer.user)
+        .column("SOURCE", |offer| &offer.url)
+        .render(colours)
 }
 
 /// Rounded up to MiB or GiB.

@@ -61,20 +61,18 @@ pub fn item_line(item: &OperationItem) -> String {
 }
 
 pub fn operations_table(operations: &[Operation], colours: bool, now_ms: u64) -> String {
-    let mut table = Table::new(&["ID", "KIND", "NAME", "STATE", "HOST", "AGE", "STEP"]);
-    for operation in operations {
-        let (state, tone) = state_text(operation.state());
-        table.add_row(vec![
-            operation.id.clone().into(),
-            operation.kind.clone().into(),
-            subject_of(operation).into(),
-            Cell::styled(state, tone),
-            operation.host.clone().into(),
-            age(now_ms, operation.created_at_ms).into(),
-            status_text(operation).into(),
-        ]);
-    }
-    table.render(colours)
+    Table::new(operations)
+        .column("ID", |operation| &operation.id)
+        .column("KIND", |operation| &operation.kind)
+        .column("NAME", subject_of)
+        .column("STATE", |operation| {
+            let (text, style) = state_text(operation.state());
+            Cell::styled(text, style)
+        })
+        .column("HOST", |operation| &operation.host)
+        .column("AGE", |operation| age(now_ms, operation.created_at_ms))
+        .column("STEP", status_text)
+        .render(colours)
 }
 
 pub fn operation_text(operation: &Operation, now_ms: u64) -> String {

@@ -47,25 +47,33 @@ impl<T: Into<String>> From<T> for Cell {
 
 /// A table that is printed as a whole.
 #[derive(Debug)]
-pub struct Table {
+pub struct Table<'a, T> {
+    items: &'a [T],
     headings: Vec<&'static str>,
     rows: Vec<Vec<Cell>>,
 }
 
-impl Table {
-    pub fn new(headings: &[&'static str]) -> Self {
-        Self {
-            headings: headings.to_vec(),
-            rows: Vec::new(),
+impl<'a, T> Table<'a, T> {
+    /// A table with one row for each item.
+    pub fn new(items: &'a [T]) -> Self {
+        let (headings, rows) = (Vec::new(), vec![Vec::new(); items.len()]);
+        Self { items, headings, rows }
+    }
+
+    pub fn column<C: Into<Cell>>(mut self, heading: &'static str, cell: impl Fn(&'a T) -> C) -> Self {
+        self.headings.push(heading);
+        for (row, item) in self.rows.iter_mut().zip(self.items) {
+            row.push(cell(item).into());
         }
+        self
     }
 
-    pub fn add_row(&mut self, cells: Vec<Cell>) {
-        self.rows.push(cells);
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+    /// Returns `empty` if there are no rows.
+    pub fn render_or(&self, colours: bool, empty: &str) -> String {
+        match self.rows.is_empty() {
+            true => empty.to_owned(),
+            false => self.render(colours),
+        }
     }
 
     pub fn render(&self, colours: bool) -> String {

@@ -437,8 +437,8 @@ fn the_steps_of_an_operation_have_their_times() {
     };
     let shown = operation_text(&restart, NOW);
     let expected = "
-steps    0ms  contacting the guest agent
-         12s  QEMU exited; starting the VM again";
+steps       0ms  contacting the guest agent
+            12s  QEMU exited; starting the VM again";
     assert!(shown.ends_with(expected), "{shown}");
 }
 

@@ -59,30 +59,24 @@ fn cpu_line(report: &Report) -> String {
 pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
     let mut detail = DetailView::new();
     detail.lines("guest", usage_lines(telemetry));
-    let mut table = Table::new(&["LAST", "CPU", "MEMORY", "FULLEST DISK", "RECEIVED/S", "SENT/S"]);
-    let mut is_empty = true;
-    for (name, span_s) in TIME_WINDOWS {
+    // The sum of a value over a time window, weighted by the length of each period.
+    let sum = |span_s: u64, value: fn(&Period) -> u64| -> u64 {
         let periods = telemetry.history.iter().filter(|period| period.age_s < span_s);
-        let periods: Vec<&Period> = periods.collect();
-        let seconds: u64 = periods.iter().map(|period| u64::from(period.seconds)).sum();
-        if seconds == 0 {
-            continue;
-        }
-        is_empty = false;
-        let average = |value: fn(&Period) -> u64| {
-            let weighted = periods.iter().map(|period| value(period) * u64::from(period.seconds));
-            weighted.sum::<u64>() / seconds
-        };
-        table.add_row(vec![
-            name.into(),
-            Cell::number(percent(average(|period| period.cpu_permille.into()))),
-            Cell::number(percent(average(|period| period.memory_permille.into()))),
-            Cell::number(percent(average(|period| period.disk_permille.into()))),
-            Cell::number(format_rate(average(|period| period.received_bytes_per_s))),
-            Cell::number(format_rate(average(|period| period.sent_bytes_per_s))),
-        ]);
-    }
-    match is_empty {
+        periods.map(|period| value(period) * u64::from(period.seconds)).sum()
+    };
+    let mut windows = TIME_WINDOWS.to_vec();
+    windows.retain(|&(_, span_s)| sum(span_s, |_| 1) > 0);
+    let average = |value: fn(&Period) -> u64, format: fn(u64) -> String| {
+        move |&(_, span_s): &(&str, u64)| Cell::number(format(sum(span_s, value) / sum(span_s, |_| 1)))
+    };
+    let table = Table::new(&windows)
+        .column("LAST", |&(name, _)| name)
+        .column("CPU", average(|period| period.cpu_permille.into(), percent))
+        .column("MEMORY", average(|period| period.memory_permille.into(), percent))
+        .column("FULLEST DISK", average(|period| period.disk_permille.into(), percent))
+        .column("RECEIVED/S", average(|period| period.received_bytes_per_s, format_rate))
+        .column("SENT/S", average(|period| period.sent_bytes_per_s, format_rate));
+    match windows.is_empty() {
         true => detail.render(),
         false => format!("{}\n\n{}", detail.render(), table.render(colours)),
     }

@@ -51,39 +51,31 @@ fn state_style(state: State) -> CellStyle {
 }
 
 pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
-    if vms.is_empty() {
-        return String::new();
-    }
-    let mut headings = vec![
-        "VMID", "NAME", "STATE", "HOST", "ADDRESS", "VCPUS", "MEMORY", "AGENT", "AGE",
-    ];
+    let spec = |vm: &Vm| vm.spec.clone().unwrap_or_default();
+    let mut table = Table::new(vms)
+        .column("VMID", |vm| Cell::number(vm.vmid))
+        .column("NAME", |vm| &vm.name)
+        .column("STATE", |vm| {
+            let awaits_restart = vm.conditions.iter().any(|condition| condition.name == "next-start");
+            let pending = if awaits_restart { " (restart pending)" } else { "" };
+            Cell::styled(state_text(vm) + pending, state_style(vm.state()))
+        })
+        .column("HOST", |vm| &vm.host)
+        .column("ADDRESS", |vm| ipv4_addresses(vm).join(","))
+        .column("VCPUS", |vm| Cell::number(spec(vm).vcpus))
+        .column("MEMORY", |vm| Cell::number(format_size_mb(spec(vm).memory_mb)))
+        .column("AGENT", |vm| vm.agent.replace('_', " "))
+        .column("AGE", |vm| age(now_ms, vm.created_at_ms));
     if wide {
-        headings.extend(["ID", "LABELS", "REASON"]);
+        table = table
+            .column("ID", |vm| &vm.id)
+            .column("LABELS", |vm| {
+                let labels = spec(vm).labels.into_iter().map(|(key, value)| format!("{key}={value}"));
+                labels.collect::<Vec<_>>().join(",")
+            })
+            .column("REASON", |vm| &vm.reason);
     }
-    let mut table = Table::new(&headings);
-    for vm in vms {
-        let spec = vm.spec.clone().unwrap_or_default();
-        let awaits_restart = vm.conditions.iter().any(|condition| condition.name == "next-start");
-        let pending = if awaits_restart { " (restart pending)" } else { "" };
-        let mut row = vec![
-            Cell::number(vm.vmid),
-            vm.name.clone().into(),
-            Cell::styled(state_text(vm) + pending, state_style(vm.state())),
-            vm.host.clone().into(),
-            ipv4_addresses(vm).join(",").into(),
-            Cell::number(spec.vcpus),
-            Cell::number(format_size_mb(spec.memory_mb)),
-            vm.agent.replace('_', " ").into(),
-            age(now_ms, vm.created_at_ms).into(),
-        ];
-        if wide {
-            let labels = spec.labels.iter().map(|(key, value)| format!("{key}={value}"));
-            let labels = labels.collect::<Vec<_>>().join(",");
-            row.extend([vm.id.clone().into(), labels.into(), vm.reason.clone().into()]);
-        }
-        table.add_row(row);
-    }
-    table.render(colours)
+    table.render_or(colours, "")
 }
 
 /// The addresses of the VM in private networks. Others come from outside the cluster.
@@ -264,24 +256,16 @@ pub fn explain_text(explained: &ExplainVmResponse, colours: bool, now_ms: u64) -
 }
 
 fn verdicts_table(verdicts: &[HostVerdict], colours: bool) -> String {
-    let mut table = Table::new(&["HOST", "FITS", "SCORE", "REASON"]);
-    for verdict in verdicts {
-        let fits = if verdict.fits {
-            Cell::styled("yes", CellStyle::Good)
-        } else {
-            Cell::styled("no", CellStyle::Bad)
-        };
-        let score = if verdict.fits {
-            verdict.score.to_string()
-        } else {
-            String::new()
-        };
-        table.add_row(vec![
-            verdict.host.clone().into(),
-            fits,
-            Cell::number(score),
-            verdict.reasons.join("; ").into(),
-        ]);
-    }
-    table.render(colours)
+    Table::new(verdicts)
+        .column("HOST", |verdict| &verdict.host)
+        .column("FITS", |verdict| match verdict.fits {
+            true => Cell::styled("yes", CellStyle::Good),
+            false => Cell::styled("no", CellStyle::Bad),
+        })
+        .column("SCORE", |verdict| match verdict.fits {
+            true => Cell::number(verdict.score),
+            false => Cell::number(""),
+        })
+        .column("REASON", |verdict| verdict.reasons.join("; "))
+        .render(colours)
 }

@@ -8,25 +8,17 @@ use super::table::{Cell, CellStyle, Table};
 use crate::parse::format_size_mb;
 
 pub fn volumes_table(volumes: &[PoolVolume], colours: bool, now_ms: u64) -> String {
-    if volumes.is_empty() {
-        return String::new();
-    }
-    let mut table = Table::new(&["POOL", "NAME", "HOST", "SIZE", "USED", "VM"]);
-    for volume in volumes {
-        let size = match volume.size_mb {
-            0 => "-".to_owned(),
-            mb => format_size_mb(mb),
-        };
-        table.add_row(vec![
-            volume.pool.clone().into(),
-            name(volume).into(),
-            volume.hosts.join(",").into(),
-            Cell::number(size),
-            Cell::number(format_bytes(volume.used_bytes)),
-            owner(volume, now_ms),
-        ]);
-    }
-    table.render(colours)
+    Table::new(volumes)
+        .column("POOL", |volume| &volume.pool)
+        .column("NAME", name)
+        .column("HOST", |volume| volume.hosts.join(","))
+        .column("SIZE", |volume| match volume.size_mb {
+            0 => Cell::number("-"),
+            mb => Cell::number(format_size_mb(mb)),
+        })
+        .column("USED", |volume| Cell::number(format_bytes(volume.used_bytes)))
+        .column("VM", |volume| owner(volume, now_ms))
+        .render_or(colours, "")
 }
 
 /// Only a volume that can be deleted needs its exact name, which contains an id.

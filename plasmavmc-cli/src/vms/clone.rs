@@ -20,7 +20,7 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    let operation = context.client.call(&action, request).await?;
+    let operation = context.call(&action, request).await?;
     if args.wait.no_wait {
         return progress::detach(context, &operation);
     }

@@ -69,10 +69,7 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
-    let answer = context
-        .client
-        .call("get the VM defaults", GetVmDefaultsRequest {})
-        .await;
+    let answer = context.call("get the VM defaults", GetVmDefaultsRequest {}).await;
     let answer = match answer {
         // A server that has not been upgraded yet.
         Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
@@ -95,10 +92,7 @@ async fn create_and_wait(
     private_key: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let (should_start, requested_replicas) = (!request.powered_off, request.replicas);
-    let mut vm = context
-        .client
-        .call(&format!("create vm {}", request.name), request)
-        .await?;
+    let mut vm = context.call(&format!("create vm {}", request.name), request).await?;
     // The cluster pulls its image first.
     if vm.spec.is_none()
         && !no_wait
@@ -112,14 +106,14 @@ async fn create_and_wait(
     }
     let without_ssh = vm.spec.as_ref().and_then(ssh_blocked_hint);
     if let Some(note) = &without_ssh {
-        context.screen.print_note(note);
+        context.note(note);
     }
     if no_wait && should_start && uuid::Uuid::try_parse(&vm.operation).is_ok() {
         let operation = &vm.operation;
         let note = format!(
             "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with 'plasmavmc op cancel'"
         );
-        context.screen.print_note(&note);
+        context.note(&note);
     }
     if !should_start || no_wait {
         return print_created(context, &vm);
@@ -153,7 +147,7 @@ async fn create_and_wait(
             true => "log in",
             false => "log in once 'plasmavmc vm list' shows its address",
         };
-        context.screen.print_note(&format!("{when}: {command}"));
+        context.note(&format!("{when}: {command}"));
     }
     Ok(())
 }
@@ -161,7 +155,7 @@ async fn create_and_wait(
 fn print_replication_hint(context: &Context, vm: &Vm) {
     if vm.spec.as_ref().is_some_and(|spec| spec.replicas > 1) {
         let name = &vm.name;
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "the disks are replicated on two hosts, so the VM survives a host failure; 'plasmavmc \
              vm update {name} --replicas 1' saves space and makes writes faster"
         ));
@@ -175,7 +169,7 @@ fn print_sync_hint(context: &Context, vm: &Vm) {
         .is_some_and(|replication| replication.in_sync.len() < 2)
     {
         let name = &vm.name;
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM is protected"
         ));
     }
@@ -199,9 +193,7 @@ pub(super) fn print_created(context: &Context, vm: &Vm) -> Result<(), Failure> {
     if context.screen.quiet && context.screen.format == Form::Table {
         return show::print(&vm.id);
     }
-    context
-        .screen
-        .print_one(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
+    context.print(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
 }
 
 /// The operation that starts the VM: the one that the VM names, otherwise the VM's newest one.
@@ -213,7 +205,7 @@ pub(super) async fn find_start_operation(
         let request = GetOperationRequest {
             id: vm.operation.clone(),
         };
-        return context.client.call("get the operation", request).await.map(Some);
+        return context.call("get the operation", request).await.map(Some);
     }
     Ok(operations::fetch_all(context, &vm.id, true, 1)
         .await?

@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
 use std::time::Duration;
 
-use plasmavmc_proto::api::{Disk, DiskBus, DiskData, ExportVmRequest, Firmware, NicModel, Progress, Vm, VmSpec};
+use plasmavmc_proto::api::{Disk, DiskBus, DiskData, ExportVmRequest, Firmware, NicModel, Vm, VmSpec};
 use tokio::time::timeout;
 
 use super::{fetch_vm, shell_quote};
@@ -37,9 +37,7 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
     // A partial disk file would look complete.
     let consistency = written.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
     if consistency != "off" {
-        context
-            .screen
-            .print_note("the VM is running, so the export does not include later writes");
+        context.note("the VM is running, so the export does not include later writes");
     }
     let (name, shown) = (&vm.name, directory.display());
     context.screen.print_value(&directory, || {
@@ -66,9 +64,7 @@ async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Re
     let (first, mut files) = (next().await?, BTreeMap::new());
     let mut spec = vm.spec.clone().unwrap_or_default();
     for left in spec.disks.extract_if(.., |disk| !first.sizes.contains_key(&disk.name)) {
-        context
-            .screen
-            .print_note(&format!("skipping disk {}: not owned by the VM", left.name));
+        context.note(&format!("skipping disk {}: not owned by the VM", left.name));
     }
     for disk in &spec.disks {
         let file = File::create_new(directory.join(format!("{}.raw", disk.name))).map_err(failed)?;
@@ -77,18 +73,15 @@ async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Re
     }
     let mut line = ProgressLine::new(&context.screen);
     line.set_message(format!("reading the disks of {}", vm.name));
-    let mut progress = Progress {
-        done_bytes: 0,
-        total_bytes: first.data_bytes,
-    };
+    let mut done_bytes = 0;
     loop {
         let message = next().await?;
         if let Some(DiskData { disk, offset, data }) = &message.data
             && let Some(file) = files.get(disk)
         {
             file.write_all_at(data, *offset).map_err(failed)?;
-            progress.done_bytes += data.len() as u64;
-            line.set_progress(progress);
+            done_bytes += data.len() as u64;
+            line.set_progress(done_bytes, first.data_bytes);
         }
         if message.is_complete {
             break;

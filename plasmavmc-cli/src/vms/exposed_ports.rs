@@ -15,13 +15,10 @@ pub async fn print_endpoints(context: &Context, vm: &Vm) {
         return;
     };
     // The VM itself was shown, so a failure here is no failure of the command.
-    if let Ok(answer) = context
-        .client
-        .call("list hosts", ListHostsRequest { stale: true })
-        .await
+    if let Ok(answer) = context.call("list hosts", ListHostsRequest { stale: true }).await
         && let Some(text) = endpoints_text(spec, &answer.hosts)
     {
-        context.screen.print_note(&text);
+        context.note(&text);
     }
 }
 

@@ -36,7 +36,7 @@ pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Resul
         return Ok(());
     }
     let screen = &context.screen;
-    let call = context.client.call("get the SSH keys", SetSshKeysRequest::default());
+    let call = context.call("get the SSH keys", SetSshKeysRequest::default());
     let cluster_keys = match call.await {
         Ok(answer) => answer.ssh_keys,
         // Servers of earlier versions have none.

@@ -14,25 +14,20 @@ pub async fn fetch_vm(context: &Context, action: &str, vm: &str) -> Result<Vm, F
         id: vm.to_owned(),
         stale: false,
     };
-    context.client.call(action, request).await
+    context.call(action, request).await
 }
 
 pub async fn get(context: &Context, args: GetArgs) -> Result<(), Failure> {
     let action = format!("get vm {}", args.vm);
-    let vm = context
-        .client
-        .call(
-            &action,
-            GetVmRequest {
-                id: args.vm,
-                stale: args.stale,
-            },
-        )
-        .await?;
+    let request = GetVmRequest {
+        id: args.vm,
+        stale: args.stale,
+    };
+    let vm = context.call(&action, request).await?;
     if context.screen.quiet && context.screen.format == crate::args::Form::Table {
         return crate::show::print(&vm.id);
     }
-    context.screen.print_one(&vm, || vm_text(&vm, context.screen.now_ms))?;
+    context.print(&vm, || vm_text(&vm, context.screen.now_ms))?;
     exposed_ports::print_endpoints(context, &vm).await;
     Ok(())
 }
@@ -64,45 +59,35 @@ pub async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
 
 /// Reads all pages.
 pub async fn all_vms(context: &Context, request: ListVmsRequest) -> Result<Vec<Vm>, Failure> {
+    list_pages(context, "list VMs", request).await
+}
+
+pub async fn list_pages(context: &Context, action: &str, mut request: ListVmsRequest) -> Result<Vec<Vm>, Failure> {
     let mut vms = Vec::new();
-    let mut page_token = String::new();
     loop {
-        let page = context.client.call(
-            "list VMs",
-            ListVmsRequest {
-                page_token: page_token.clone(),
-                ..request.clone()
-            },
-        );
-        let page = page.await?;
-        let is_last = page.next_page_token.is_empty() || page.next_page_token == page_token;
+        let page = context.call(action, request.clone()).await?;
         vms.extend(page.vms);
-        if is_last {
+        if page.next_page_token.is_empty() || page.next_page_token == request.page_token {
             return Ok(vms);
         }
-        page_token = page.next_page_token;
+        request.page_token = page.next_page_token;
     }
 }
 
 pub async fn explain(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
     let action = format!("explain vm {}", args.vm);
-    let explained = context.client.call(&action, ExplainVmRequest { id: args.vm }).await?;
+    let explained = context.call(&action, ExplainVmRequest { id: args.vm }).await?;
     let screen = &context.screen;
     screen.print_one(&explained, || explain_text(&explained, screen.colours, screen.now_ms))
 }
 
 pub async fn usage(context: &Context, args: UsageArgs) -> Result<(), Failure> {
     let action = format!("get the resource usage of vm {}", args.vm);
-    let telemetry = context
-        .client
-        .call(
-            &action,
-            GetVmTelemetryRequest {
-                id: args.vm,
-                from_host: false,
-            },
-        )
-        .await?;
+    let request = GetVmTelemetryRequest {
+        id: args.vm,
+        from_host: false,
+    };
+    let telemetry = context.call(&action, request).await?;
     let screen = &context.screen;
     screen.print_one(&telemetry, || usage_text(&telemetry, screen.colours))
 }

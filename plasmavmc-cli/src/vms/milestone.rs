@@ -52,7 +52,7 @@ pub async fn wait_for_milestone(context: &Context, vm: &str, milestone: Mileston
             exit: ExitKind::TimedOut,
         })
     });
-    context.screen.print_note(&reached?);
+    context.note(&reached?);
     Ok(())
 }
 

@@ -30,7 +30,7 @@ pub use create::apply_defaults;
 pub use exposed_ports::print_endpoints as note_exposed_ports;
 pub use file::read as read_text;
 pub use guest::{choose_keys, key_comment, keys_from_arg};
-pub use inspect::{all_vms, fetch_vm};
+pub use inspect::{all_vms, fetch_vm, list_pages};
 pub use milestone::wait_for_milestone;
 pub use snapshots::take_before_change as snapshot_before;
 pub use ssh::{shell_quote, shell_quote_if_needed};

@@ -50,13 +50,8 @@ pub async fn reset(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         wait: false,
     };
-    execute(
-        context,
-        ActionSummary::new("reset", "reset", &args.vm),
-        request,
-        args.wait,
-    )
-    .await
+    let summary = ActionSummary::new("reset", "reset", &args.vm);
+    execute(context, summary, request, args.wait).await
 }
 
 pub async fn pause(context: &Context, args: QuickArgs) -> Result<(), Failure> {
@@ -65,13 +60,8 @@ pub async fn pause(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         wait: false,
     };
-    execute(
-        context,
-        ActionSummary::new("pause", "paused", &args.vm),
-        request,
-        args.wait,
-    )
-    .await
+    let summary = ActionSummary::new("pause", "paused", &args.vm);
+    execute(context, summary, request, args.wait).await
 }
 
 pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
@@ -80,13 +70,8 @@ pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
         wait: false,
     };
-    execute(
-        context,
-        ActionSummary::new("resume", "resumed", &args.vm),
-        request,
-        args.wait,
-    )
-    .await
+    let summary = ActionSummary::new("resume", "resumed", &args.vm);
+    execute(context, summary, request, args.wait).await
 }
 
 pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {
@@ -98,13 +83,8 @@ pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure
         cold: args.cold,
         ..MigrateVmRequest::default()
     };
-    execute(
-        context,
-        ActionSummary::new("migrate", "migrated", &args.vm),
-        request,
-        args.wait,
-    )
-    .await
+    let summary = ActionSummary::new("migrate", "migrated", &args.vm);
+    execute(context, summary, request, args.wait).await
 }
 
 pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
@@ -114,8 +94,8 @@ pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure
         from_replica: args.from_replica,
         accept_loss: args.accept_loss,
     };
-    let vm = context.client.call(&action, request).await?;
-    context.screen.print_one(&vm, || vm_line(&vm))
+    let vm = context.call(&action, request).await?;
+    context.print(&vm, || vm_line(&vm))
 }
 
 pub async fn delete(context: &Context, args: DeleteArgs) -> Result<(), Failure> {
@@ -188,7 +168,6 @@ async fn execute<Q: UnaryCall<Answer = Operation>>(
 ) -> Result<(), Failure> {
     let started = Instant::now();
     let operation = context
-        .client
         .call(&format!("{} {}", summary.verb, summary.vm), request)
         .await?;
     wait_and_report(context, summary, started, operation, wait).await

@@ -56,7 +56,7 @@ async fn print_wait_notice(context: &Context, args: &ProxyArgs) {
     sleep(NOTICE_DELAY).await;
     if let Some(limit) = boot_timeout(context, &args.vm).await {
         let limit = humantime::format_duration(limit);
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "{} is not responding on port {} yet; waiting for up to {limit}",
             args.vm, args.port
         ));
@@ -143,10 +143,7 @@ async fn receive(
     mut from_guest: Streaming<ConnectResponse>,
     mut output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
-    let broke_off = |status: Status| Failure::StreamBroken {
-        action: "the connection to the guest".to_owned(),
-        why: status.message().to_owned(),
-    };
+    let broke_off = |status: Status| Failure::stream_broken("the connection to the guest", status.message());
     let not_written = |error| Failure::io("write to standard output", error);
     while let Some(ConnectResponse { data }) = from_guest.message().await.map_err(broke_off)? {
         output.write_all(&data).await.map_err(not_written)?;

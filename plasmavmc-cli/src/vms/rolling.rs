@@ -84,7 +84,6 @@ pub async fn run(
         }
         None => {
             context
-                .client
                 .call(
                     &format!("{verb} vms"),
                     batch_request(context, command, &args, until, checks),
@@ -168,7 +167,7 @@ async fn report_stopped_vms(context: &Context, command: PowerCommand, failed: &O
         vms.extend(fetch_vm(context, "get the VM", name).await);
     }
     if let Some(text) = start_hint(&vms) {
-        context.screen.print_note(&text);
+        context.note(&text);
     }
 }
 

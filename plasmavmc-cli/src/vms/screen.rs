@@ -28,9 +28,7 @@ pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     let address = listener.local_addr().map_err(not_listening)?;
     let url = format!("vnc://{address}");
     context.screen.print_value(&url, || url.clone())?;
-    context.screen.print_note(
-        "open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C to disconnect",
-    );
+    context.note("open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C to disconnect");
     tokio::select! {
         served = serve(context, &args.vm, listener) => served,
         () = wait_for_viewer(start_viewer(address)) => Ok(()),
@@ -44,7 +42,7 @@ async fn serve(context: &Context, vm: &str, listener: TcpListener) -> Result<(),
         .map_err(|error| Failure::io("accept a connection", error))
         .try_for_each_concurrent(MAX_VIEWERS, |viewer| async move {
             if let Err(failure) = relay_viewer(context, vm, viewer).await {
-                context.screen.print_note(&failure.to_string());
+                context.note(&failure.to_string());
             }
             Ok(())
         })

@@ -30,10 +30,7 @@ async fn request_snapshot(context: &Context, vm: &str, name: &str, description: 
         description,
         request_id: context.request_id_for(vm),
     };
-    context
-        .client
-        .call(&format!("take a snapshot of vm {vm}"), request)
-        .await
+    context.call(&format!("take a snapshot of vm {vm}"), request).await
 }
 
 /// Takes a snapshot before another command changes a VM, if it has disks.
@@ -43,7 +40,7 @@ pub async fn take_before_change(context: &Context, vm: &str, command: &str) -> R
         Err(Failure::Rejected { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
         begun => progress::wait_silently(context, begun?).await?,
     };
-    context.screen.print_note(&format!(
+    context.note(&format!(
         "{vm}: to roll back, run plasmavmc vm snapshot revert {vm} {name}"
     ));
     Ok(())
@@ -52,7 +49,6 @@ pub async fn take_before_change(context: &Context, vm: &str, command: &str) -> R
 pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> {
     let request = ListSnapshotsRequest { id: vm.to_owned() };
     Ok(context
-        .client
         .call(&format!("list the snapshots of vm {vm}"), request)
         .await?
         .snapshots)
@@ -61,7 +57,7 @@ pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Fai
 /// Only the last restore or revert can be undone.
 pub fn warn_of_undo(context: &Context, vm: &str, snapshots: &[Snapshot]) {
     if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT) {
-        context.screen.print_note(&format!(
+        context.note(&format!(
             "This permanently deletes the disks that {vm} had before the restore or revert {} ago. To keep those \
              instead of the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO_SNAPSHOT}",
             age(now_ms(), undo.created_at_ms)
@@ -105,7 +101,7 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
                 snapshot: name.clone(),
                 request_id: context.request_id(),
             };
-            let operation = context.client.call(&format!("revert vm {vm}"), request).await?;
+            let operation = context.call(&format!("revert vm {vm}"), request).await?;
             progress::wait_or_detach(context, operation, ALWAYS_WAIT, |ended| {
                 format!("reverted {vm} to snapshot {name}: {}", ended.step)
             })
@@ -116,10 +112,7 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
                 id: vm.clone(),
                 snapshot: name.clone(),
             };
-            let deleted = context
-                .client
-                .call(&format!("delete a snapshot of vm {vm}"), request)
-                .await?;
+            let deleted = context.call(&format!("delete a snapshot of vm {vm}"), request).await?;
             let space = match deleted.warning.as_str() {
                 "" => "its space is freed in the background",
                 warning => warning,

@@ -42,7 +42,7 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
             generation: args.generation.unwrap_or(0),
             request_id: context.request_id(),
         };
-        let vm = context.client.call(&action, request).await?;
+        let vm = context.call(&action, request).await?;
         return wait_until_applied(context, vm, &args).await;
     }
     let changes = changes(&args);
@@ -128,7 +128,7 @@ async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes:
         generation: args.generation.unwrap_or(vm.generation),
         request_id: context.request_id(),
     };
-    context.client.call(action, request).await
+    context.call(action, request).await
 }
 
 /// Changes what `vm create` sets with the same flags.
@@ -295,7 +295,7 @@ async fn wait_until_applied(context: &Context, mut vm: Vm, args: &UpdateArgs) ->
         vm = fetch_vm(context, "check the progress of the update", &vm.id).await?;
     }
     drop(line);
-    pending_changes(&vm).for_each(|note| context.screen.print_note(note));
+    pending_changes(&vm).for_each(|note| context.note(note));
     print_updated(context, &vm)?;
     if !args.no_wait && !args.remove.is_empty() {
         check_removed(&vm, generation)?;
@@ -352,7 +352,7 @@ fn print_updated(context: &Context, vm: &Vm) -> Result<(), Failure> {
     if context.screen.quiet && context.screen.format == crate::args::Form::Table {
         return Ok(());
     }
-    context.screen.print_one(vm, || format!("updated: {}", vm_line(vm)))
+    context.print(vm, || format!("updated: {}", vm_line(vm)))
 }
 
 #[cfg(test)]

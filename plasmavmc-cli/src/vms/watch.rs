@@ -1,7 +1,9 @@
 //! `plasmavmc vm watch`: prints the current state, then every change, and resumes after broken connections.
 
+use std::collections::BTreeMap;
+
 use plasmavmc_proto::api::watch_vms_response::change::Change;
-use plasmavmc_proto::api::{Vm, WatchVmsRequest, WatchVmsResponse};
+use plasmavmc_proto::api::{WatchVmsRequest, WatchVmsResponse};
 
 use crate::args::WatchArgs;
 use crate::context::Context;
@@ -12,7 +14,7 @@ use crate::show::{format_timestamp, now_ms, vm_line};
 
 pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
     let vm = args.vm.clone().unwrap_or_default();
-    let mut names = VmNameCache::default();
+    let mut names = BTreeMap::new();
     let mut from = args.from;
     loop {
         let request = |from_revision| WatchVmsRequest {
@@ -34,35 +36,17 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
             // The watched VM was deleted.
             StreamEnd::Closed if !vm.is_empty() => return Ok(()),
             StreamEnd::Closed => {
-                let why = "the server closed the stream".to_owned();
-                return Err(Failure::StreamBroken {
-                    action: "watching VMs".to_owned(),
-                    why,
-                });
+                return Err(Failure::stream_broken("watching VMs", "the server closed the stream"));
             }
             StreamEnd::Compacted => {
-                context.screen.print_note("some changes were missed; current state:");
+                context.note("some changes were missed; current state:");
                 from = 0;
             }
         }
     }
 }
 
-/// Remembers the names of deleted VMs.
-#[derive(Debug, Default)]
-struct VmNameCache(std::collections::BTreeMap<String, String>);
-
-impl VmNameCache {
-    fn insert(&mut self, vm: &Vm) {
-        self.0.insert(vm.id.clone(), vm.name.clone());
-    }
-
-    fn remove(&mut self, id: &str) -> String {
-        self.0.remove(id).unwrap_or_else(|| id.to_owned())
-    }
-}
-
-fn show(context: &Context, response: WatchVmsResponse, names: &mut VmNameCache) -> Result<(), Failure> {
+fn show(context: &Context, response: WatchVmsResponse, names: &mut BTreeMap<String, String>) -> Result<(), Failure> {
     let revision = response.revision;
     for change in response.changes.into_iter().filter_map(|change| change.change) {
         let time = format_timestamp(now_ms());
@@ -74,13 +58,13 @@ fn show(context: &Context, response: WatchVmsResponse, names: &mut VmNameCache) 
         };
         match change {
             Change::Vm(vm) => {
-                names.insert(&vm);
+                names.insert(vm.id.clone(), vm.name.clone());
                 context
                     .screen
                     .print_streamed(|| node("vm", to_node(&vm)), || format!("{time}  {}", vm_line(&vm)))?;
             }
             Change::Removed(id) => {
-                let name = names.remove(&id);
+                let name = names.remove(&id).unwrap_or_else(|| id.clone());
                 context.screen.print_streamed(
                     || node("removed", id.as_str().into()),
                     || format!("{time}  {name} was deleted"),

@@ -8,8 +8,6 @@
 //! copy of its disk does.
 
 use chainfire::proto::StatusResponse;
-use chainfire::service::ClusterService as MemberService;
-use chainfire::wire::CallKind;
 use plasmavmc_api::access::authority;
 use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::view::ClusterView;
@@ -18,6 +16,7 @@ use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
 use plasmavmc_store::{SingletonId, Transaction};
 use plasmavmc_types::{Address, HostId, HostName, HostRecord, Validator};
 
+use super::status::raft_status;
 use super::{records, tokens};
 
 /// The most voters a cluster has; more would only slow each write down.
@@ -100,14 +99,6 @@ fn parse_host_record(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
     };
     let record = HostRecord::new(id, name, vec![api])?.with_cluster_address(Some(cluster));
     Ok(record.with_witness(request.witness))
-}
-
-async fn raft_status(member: &Member) -> Result<StatusResponse, ApiError> {
-    use chainfire::proto::cluster_server::Cluster as _;
-    let request = tonic::Request::new(chainfire::proto::StatusRequest {});
-    let status = MemberService::new(member.node.clone()).status(request).await;
-    let status = status.map_err(|status| chainfire::wire::error_from_status(&status, CallKind::Read))?;
-    Ok(status.into_inner())
 }
 
 /// Whether the host has finished joining. It persists its membership before it becomes a voter, so it never needs to be

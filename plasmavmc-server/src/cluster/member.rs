@@ -340,17 +340,9 @@ impl RunningMember {
     pub async fn stop(self) {
         self.stop_controller.cancel();
         if let Some(port_forwarding) = self.port_forwarding {
-            wait_for_component("port forwarding", async {
-                // It ends with the streams of the API. A panic in that task has already been logged.
-                let _ = port_forwarding.await;
-            })
-            .await;
+            wait_for_component("port forwarding", port_forwarding).await;
         }
-        wait_for_component("the key rotation task", async {
-            // The same.
-            let _ = self.key_rotation.await;
-        })
-        .await;
+        wait_for_component("the key rotation task", self.key_rotation).await;
         wait_for_component("the operation engine", self.member.backend.engine.stopped()).await;
         wait_for_component("the controller", self.controller.join()).await;
         if let Some(agent) = self.agent {
@@ -359,11 +351,7 @@ impl RunningMember {
         self.stop_cache.cancel();
         self.stop_port.cancel();
         wait_for_component("the store member", self.node.shutdown()).await;
-        wait_for_component("the cluster port", async {
-            // A panic in that task has already been logged.
-            let _ = self.port_task.await;
-        })
-        .await;
+        wait_for_component("the cluster port", self.port_task).await;
     }
 }
 
@@ -458,7 +446,8 @@ fn agent_config(config: &Config) -> AgentConfig {
     }
 }
 
-async fn wait_for_component(component: &str, ending: impl Future<Output = ()>) {
+/// Ignores the result: a panic in a task has already been logged.
+async fn wait_for_component(component: &str, ending: impl Future) {
     if tokio::time::timeout(COMPONENT_STOP_TIMEOUT, ending).await.is_err() {
         tracing::warn!(
             "timed out waiting for {component} to stop; continuing the shutdown, no acknowledged writes are lost"

@@ -8,6 +8,7 @@ use chainfire::wire::{CallKind, error_from_status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_api::caller::{Caller, ReadOnlyMarker, scope_of};
+use plasmavmc_api::error::{RpcResult, respond};
 use plasmavmc_api::{ApiError, Member, MembershipWatch, current_member};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_identity::Invitation;
@@ -50,17 +51,14 @@ impl ClusterService {
 
 #[tonic::async_trait]
 impl Calls for ClusterService {
-    async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
+    async fn status(&self, request: Request<ClusterStatusRequest>) -> RpcResult<ClusterStatus> {
         let scope = scope_of(&request);
-        Ok(Response::new(status::status(&*self.member()?, &scope).await?))
+        respond(status::status(&*self.member()?, &scope).await)
     }
 
     type WatchOverviewStream = BoxStream<'static, Result<Overview, Status>>;
 
-    async fn watch_overview(
-        &self,
-        request: Request<WatchOverviewRequest>,
-    ) -> Result<Response<Self::WatchOverviewStream>, Status> {
+    async fn watch_overview(&self, request: Request<WatchOverviewRequest>) -> RpcResult<Self::WatchOverviewStream> {
         let (member, role) = (self.member()?, Caller::from_request(&request).role);
         let backend = member.backend.clone().with_scope(scope_of(&request));
         let messages = self
@@ -69,25 +67,20 @@ impl Calls for ClusterService {
         Ok(Response::new(messages))
     }
 
-    async fn init(&self, _: Request<InitRequest>) -> Result<Response<ClusterStatus>, Status> {
+    async fn init(&self, _: Request<InitRequest>) -> RpcResult<ClusterStatus> {
         let member = self.enrolment.bootstrap().await?;
-        Ok(Response::new(status::status(&member, &Scope::All).await?))
+        respond(status::status(&member, &Scope::All).await)
     }
 
-    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<ClusterStatus>, Status> {
+    async fn join(&self, request: Request<JoinRequest>) -> RpcResult<ClusterStatus> {
         let invitation = request.get_ref().invitation.parse::<Invitation>();
-        let invitation = invitation.map_err(|problem| ApiError::Field {
-            field: "invitation".to_owned(),
-            problem: format!("is invalid: {problem}"),
-        })?;
+        let invitation =
+            invitation.map_err(|problem| ApiError::field("invitation", format!("is invalid: {problem}")))?;
         let member = self.enrolment.join(invitation).await?;
-        Ok(Response::new(status::status(&member, &Scope::All).await?))
+        respond(status::status(&member, &Scope::All).await)
     }
 
-    async fn create_token(
-        &self,
-        request: Request<CreateTokenRequest>,
-    ) -> Result<Response<CreateTokenResponse>, Status> {
+    async fn create_token(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
         let CreateTokenRequest { valid_s, uses } = request.into_inner();
         let (invitation, expires_at_ms) = tokens::create(&*self.member()?, valid_s, uses).await?;
         Ok(Response::new(CreateTokenResponse {
@@ -96,27 +89,24 @@ impl Calls for ClusterService {
         }))
     }
 
-    async fn admit(&self, request: Request<AdmitRequest>) -> Result<Response<AdmitResponse>, Status> {
+    async fn admit(&self, request: Request<AdmitRequest>) -> RpcResult<AdmitResponse> {
         let remote = request.extensions().get::<PeerInfo>();
         let is_encrypted = remote.is_some_and(|remote| remote.is_encrypted);
         // The answer has the key of the cluster.
         if !is_encrypted {
             return Err(Status::permission_denied("joining a cluster requires TLS"));
         }
-        Ok(Response::new(admit::admit(&*self.member()?, request.get_ref()).await?))
+        respond(admit::admit(&*self.member()?, request.get_ref()).await)
     }
 
-    async fn remove_host(&self, request: Request<RemoveHostRequest>) -> Result<Response<ClusterStatus>, Status> {
+    async fn remove_host(&self, request: Request<RemoveHostRequest>) -> RpcResult<ClusterStatus> {
         let RemoveHostRequest { id, dead } = request.into_inner();
         let member = self.member()?;
         remove::remove(&member, &id, dead).await?;
-        Ok(Response::new(status::status(&member, &Scope::All).await?))
+        respond(status::status(&member, &Scope::All).await)
     }
 
-    async fn rotate_authority(
-        &self,
-        _: Request<RotateAuthorityRequest>,
-    ) -> Result<Response<RotateAuthorityResponse>, Status> {
+    async fn rotate_authority(&self, _: Request<RotateAuthorityRequest>) -> RpcResult<RotateAuthorityResponse> {
         let member = self.member()?;
         // A task of its own, so that it continues if the caller disconnects.
         let rotating = task::spawn(async move { rotate::rotate(&member).await });
@@ -126,12 +116,12 @@ impl Calls for ClusterService {
         Ok(Response::new(RotateAuthorityResponse { authority }))
     }
 
-    async fn set_timings(&self, request: Request<SetTimingsRequest>) -> Result<Response<SetTimingsResponse>, Status> {
+    async fn set_timings(&self, request: Request<SetTimingsRequest>) -> RpcResult<SetTimingsResponse> {
         let member = self.member()?;
-        Ok(Response::new(timings::set(&member.backend, request.get_ref()).await?))
+        respond(timings::set(&member.backend, request.get_ref()).await)
     }
 
-    async fn set_ssh_keys(&self, request: Request<SetSshKeysRequest>) -> Result<Response<SetSshKeysResponse>, Status> {
+    async fn set_ssh_keys(&self, request: Request<SetSshKeysRequest>) -> RpcResult<SetSshKeysResponse> {
         let role = Caller::from_request(&request).role;
         let keys = ssh_keys::set(&self.member()?.backend, role, request.get_ref()).await?;
         let ssh_keys = keys.into_iter().map(String::from).collect();
@@ -144,7 +134,7 @@ impl Calls for ClusterService {
 
     type BackupStream = BoxStream<'static, Result<BackupResponse, Status>>;
 
-    async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(&self, _: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
         let store = chainfire::service::ClusterService::new(self.member()?.node.clone());
         let request = Request::new(chainfire::proto::BackupRequest {});
         let backup = store.backup(request).await;

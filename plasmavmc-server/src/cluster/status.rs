@@ -27,19 +27,13 @@ const SLOW_COMMIT_FRACTION: f64 = 1.0 / 16.0;
 
 /// Returns the cluster status as visible in this scope.
 pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatus, ApiError> {
-    use chainfire::proto::cluster_server::Cluster as _;
     let backend = &local_member.backend;
     let confirmed = backend.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
     let has_quorum = match tokio::time::timeout(QUORUM_TIMEOUT, confirmed).await {
         Ok(Ok(answer)) => backend.wait_for_revision(answer.revision).await.is_ok(),
         Ok(Err(_)) | Err(_) => false,
     };
-    let request = tonic::Request::new(chainfire::proto::StatusRequest {});
-    let store = MemberService::new(local_member.node.clone())
-        .status(request)
-        .await
-        .map_err(|status| chainfire::wire::error_from_status(&status, CallKind::Read))?
-        .into_inner();
+    let store = raft_status(local_member).await?;
     let witnesses = backend.cache.read(reachability::witness_addresses);
     let answering = reachability::reachable_members(&local_member.node, &witnesses).await;
     let commit_latency_ms = local_member.commits.average_ms();
@@ -301,6 +295,14 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
 
 fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+pub async fn raft_status(member: &Member) -> Result<chainfire::proto::StatusResponse, ApiError> {
+    use chainfire::proto::cluster_server::Cluster as _;
+    let request = tonic::Request::new(chainfire::proto::StatusRequest {});
+    let status = MemberService::new(member.node.clone()).status(request).await;
+    let status = status.map_err(|status| chainfire::wire::error_from_status(&status, CallKind::Read))?;
+    Ok(status.into_inner())
 }
 
 #[cfg(test)]

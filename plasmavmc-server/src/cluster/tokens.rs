@@ -45,10 +45,7 @@ fn require(holds: bool, field: &str, value: u32, max: u32) -> Result<(), ApiErro
     if holds {
         return Ok(());
     }
-    Err(ApiError::Field {
-        field: field.to_owned(),
-        problem: format!("must be at most {max}, not {value}"),
-    })
+    Err(ApiError::field(field, format!("must be at most {max}, not {value}")))
 }
 
 /// A token of this cluster that a caller presented with its secret.

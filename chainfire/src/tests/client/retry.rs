@@ -173,14 +173,6 @@ impl RetryBackoff {
 }
 
 impl KvError {
-    /// Whether the write exceeds a limit, so that no retry can succeed.
-    pub fn is_too_large(&self) -> bool {
-        matches!(
-            self,
-            Self::ValueTooLarge { .. } | Self::TxnTooLarge { .. } | Self::TxnTooManyOps { .. }
-        )
-    }
-
     /// Whether the same call may succeed on another member or a little later. Such a call has certainly not been
     /// carried out.
     pub fn is_retryable(&self) -> bool {

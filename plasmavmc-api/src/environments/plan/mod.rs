@@ -99,10 +99,7 @@ impl RenderedPlan {
 }
 
 fn missing(field: &str) -> ApiError {
-    ApiError::Field {
-        field: field.to_owned(),
-        problem: "is required".to_owned(),
-    }
+    ApiError::field(field, "is required")
 }
 
 fn check_size_limits(declared: &DeclaredEnvironment) -> Result<(), ApiError> {

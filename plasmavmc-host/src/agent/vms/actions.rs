@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use plasmavmc_core::reconcile::{HostAction, HostSnapshot, HostWrite, MachineActivity, WriteKind};
+use plasmavmc_core::reconcile::{CommandOutcome, HostAction, HostSnapshot, HostWrite, MachineActivity, WriteKind};
 use plasmavmc_disks::pools::storage;
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_store::chain::error_chain;

@@ -8,7 +8,6 @@ use plasmavmc_api::connect::{QUEUE_DEPTH, WRITE_TIMEOUT};
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::guests::ResponseStream;
 use plasmavmc_api::permits::ClientPermit;
-use plasmavmc_core::code::Code;
 use plasmavmc_kvm::guests::{GuestFileError, GuestFileInfo, GuestFileWriter, stat};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::OpenFile;
@@ -124,7 +123,9 @@ async fn send(
             let sent = timeout(WRITE_TIMEOUT, sender.send(Ok(std::mem::take(&mut message)))).await;
             if !matches!(sent, Ok(Ok(()))) {
                 let message = format!("timed out waiting for the client to read {path}: copy it again");
-                return Err(Code::DeadlineExceeded.error("CLIENT_TIMEOUT", message).into());
+                return Err(plasmavmc_core::code::Code::DeadlineExceeded
+                    .error("CLIENT_TIMEOUT", message)
+                    .into());
             }
         }
         if is_end {
