@@ -56,7 +56,9 @@ pub struct Tracer {
 impl Tracer {
     /// Attaches to all threads of a process.
     pub fn attach(pid: u32, file: &Path) -> anyhow::Result<Self> {
-        let mut strace = Command::new("strace")
+        // strace resolves only the sockets of its own network namespace.
+        let mut strace = Command::new("nsenter")
+            .args(["--net", "--target", &pid.to_string(), "strace"])
             .args(["-f", "-ttt", "-T", "-yy", "-s", "4096", "-e", SYSCALL_FILTER])
             .args(["-p", &pid.to_string(), "-o"])
             .arg(file)

@@ -52,7 +52,7 @@ impl Evidence {
 
     /// When the reply to the client at a port was sent: the last packet before the client received it.
     fn replied(&self, client_port: u16, put: &Put) -> Option<UnixSeconds> {
-        let to_client = format!("->127.0.0.1:{client_port}]");
+        let to_client = format!("->10.77.0.1:{client_port}]");
         let sends = self.calls.iter().filter(|call| call.target.ends_with(&to_client));
         let times = sends
             .map(|call| call.began)

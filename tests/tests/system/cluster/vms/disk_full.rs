@@ -53,7 +53,7 @@ fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
             }
         })
         .await?;
-        ensure!(refused.message().contains("room"), "no remedy: {refused:?}");
+        ensure!(refused.message().contains("free up space"), "no remedy: {refused:?}");
         ensure!(cluster.qemus(0) == qemus, "a VM was touched");
 
         let freed = Instant::now();
