@@ -65,7 +65,8 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         refuses 'damaged|target error' plasmavmc backup target check nas; says 'check failed' plasmavmc cluster status
         rmdir nas/data; mv nas/gone nas/data; plasmavmc backup target check nas --read-data
         mv nas away; refuses 'no repository' plasmavmc backup create web; says 'no repository' plasmavmc backup status
-        mv away nas; plasmavmc backup create web; [[ $(plasmavmc cluster status) != *@(failed|no repository)* ]]
+        mv away nas; plasmavmc backup create web; status=$(plasmavmc cluster status); echo "$status"; ls $POOL
+        [[ $status != *@(failed|no repository)* ]]
         [[ $(guest web 'micro boot-id') == $boot && $(ls $POOL) != *next* ]]
 
         mkdir small; mount -t tmpfs -o size=2M small small; plasmavmc backup target add small $LAB/small >/dev/null
