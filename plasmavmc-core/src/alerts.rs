@@ -31,11 +31,8 @@ pub fn problems(
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {
         let (name, status) = (view.host_name(*id), visible::host(view, heartbeat_ages, *id));
         if matches!(status.state, HostState::Silent | HostState::Fenced) && !status.is_planned_offline() {
-            add(
-                format!("host {name}"),
-                SHORT_DELAY_MS,
-                format!("host {name} is offline"),
-            );
+            let text = format!("host {name} is offline");
+            add(format!("host {name}"), SHORT_DELAY_MS, text);
         }
         if let Some(skew_ms) = clocks.get(id).filter(|skew_ms| **skew_ms > MAX_CLOCK_SKEW_MS) {
             let text = format!(
@@ -48,11 +45,8 @@ pub fn problems(
             continue;
         };
         if let Some(warning) = &facts.kvm_problem {
-            add(
-                format!("KVM on {name}"),
-                LONG_DELAY_MS,
-                format!("host {name}: {warning}"),
-            );
+            let text = format!("host {name}: {warning}");
+            add(format!("KVM on {name}"), LONG_DELAY_MS, text);
         }
         for (pool, info) in &facts.pool_places {
             let subject = format!("pool {pool} on {name}");
@@ -69,17 +63,14 @@ pub fn problems(
         let Some((kind, delay_ms, what)) = vm_problem(view, heartbeat_ages, *id) else {
             continue;
         };
-        add(
-            format!("{kind} {id}"),
-            delay_ms,
-            format!("VM {} {what}", view.vm_name(*id)),
-        );
+        let text = format!("VM {} {what}", view.vm_name(*id));
+        add(format!("{kind} {id}"), delay_ms, text);
     }
     found
 }
 
 fn vm_problem(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Option<(&'static str, u64, String)> {
-    let spec = view.vms.get(&id)?.record.as_ref()?.value.spec();
+    let spec = view.vm_record(id)?.spec();
     let status = visible::vm(view, heartbeat_ages, id);
     let in_sync = ReplicaSet::of(view, id).map_or(0, |replicas| {
         let hosts = replicas.replicas.value.replicas.keys();

@@ -15,7 +15,7 @@ use crate::view::ClusterView;
 use crate::vms::conditions::no_space_reason;
 
 /// Something that happened.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Event {
     /// Machine-readable: `vm.state`.
     pub kind: &'static str,
@@ -33,10 +33,7 @@ impl Event {
         Self {
             kind,
             text,
-            vm: None,
-            host: None,
-            operation: None,
-            caller: None,
+            ..Self::default()
         }
     }
 
@@ -205,11 +202,7 @@ fn agent_event(name: &str, before: Option<&VmStatus>, after: &VmStatus) -> Optio
 /// Reports a change of the in-sync set, and whether the data would now survive a host failure.
 fn replica_event(view: &ClusterView, vm: VmId, before: &ReplicaRecord, after: &ReplicaRecord) -> Option<Event> {
     // Ignores the temporary replica of a migration: nobody requested it as protection.
-    view.vms
-        .get(&vm)?
-        .record
-        .as_ref()
-        .filter(|record| record.value.spec().replicas > 1)?;
+    view.vm_record(vm).filter(|record| record.spec().replicas > 1)?;
     let in_sync = |replicas: &ReplicaRecord| -> Vec<HostId> {
         let replicas = replicas
             .replicas

@@ -9,10 +9,9 @@ use crate::vms::{boot, visible};
 /// Why the VM is in its current state, and what it waits for.
 pub fn summary(view: &ClusterView, heartbeat_ages: &HeartbeatAges, vm: VmId, voters: usize, now_ms: u64) -> String {
     let status = visible::vm(view, heartbeat_ages, vm);
-    let Some(record) = view.vms.get(&vm).and_then(|vm| vm.record.as_ref()) else {
+    let Some(record) = view.vm_record(vm) else {
         return status.reason;
     };
-    let record = &record.value;
     let desired = match (record.is_deleted(), record.power()) {
         (true, _) => "deleted",
         (false, DesiredPower::On) => "running",

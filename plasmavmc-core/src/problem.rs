@@ -16,3 +16,9 @@ pub struct Problem {
 
 /// Problems, or their texts, by subject.
 pub type BySubject<T> = BTreeMap<String, T>;
+
+impl Problem {
+    pub(crate) fn after(delay_ms: u64, text: String) -> Self {
+        Self { text, delay_ms }
+    }
+}

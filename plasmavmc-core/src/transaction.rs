@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{Decision, Heartbeat, HostId, Nic, Operation, Requester, VmId, VmRecord};
+use plasmavmc_types::{Decision, Heartbeat, HostId, Nic, Operation, OperationState, Requester, VmId, VmRecord};
 
 use crate::stored::{DecisionId, Entry, Key};
 use crate::view::{ClusterView, Stored, VmView, revision_of};
@@ -70,6 +70,13 @@ impl Transaction {
         self.expect(key, revision_of(seen))
     }
 
+    /// Expects the record, the placement and the status of a VM as they were seen.
+    pub(crate) fn expect_vm(self, id: VmId, vm: &VmView) -> Self {
+        self.expect_seen(Key::VmRecord(id), vm.record.as_ref())
+            .expect_seen(Key::Placement(id), vm.placement.as_ref())
+            .expect_seen(Key::Status(id), vm.status.as_ref())
+    }
+
     pub fn expect_absent(self, key: Key) -> Self {
         self.expect(key, 0)
     }
@@ -93,6 +100,20 @@ impl Transaction {
         self.expect_absent(entry.key()).put(entry)
     }
 
+    /// Writes a value in place of the one with this revision.
+    pub(crate) fn put_over(self, revision: u64, entry: impl Into<Entry>) -> Self {
+        let entry = entry.into();
+        self.expect(entry.key(), revision).put(entry)
+    }
+
+    /// Deletes the value that was seen, if there was one.
+    pub(crate) fn delete_seen<T>(self, key: Key, seen: Option<&Stored<T>>) -> Self {
+        match seen {
+            Some(seen) => self.expect(key.clone(), seen.revision).delete(key),
+            None => self,
+        }
+    }
+
     pub fn delete(mut self, key: Key) -> Self {
         self.deletes.push(key);
         self
@@ -111,6 +132,11 @@ impl Transaction {
     /// Replaces the operation that was seen with its next version.
     pub fn replace_operation(self, seen: &Stored<Operation>, next: Operation) -> Self {
         self.expect(Key::for_operation(&next), seen.revision).put(next)
+    }
+
+    /// Gives the operation that was seen its next state and step.
+    pub(crate) fn advance(self, seen: &Stored<Operation>, state: OperationState, step: &str, now_ms: u64) -> Self {
+        self.replace_operation(seen, seen.value.with_state(state, step, now_ms))
     }
 
     /// Records who asked for the operations that this transaction creates.
@@ -151,22 +177,9 @@ impl Transaction {
 
     /// Deletes everything that is left of a deleted VM, if it is as it was seen.
     pub fn purge_vm(self, id: VmId, vm: &VmView) -> Self {
-        let write = match &vm.replicas {
-            Some(copies) => self
-                .expect(Key::Replicas(id), copies.revision)
-                .delete(Key::Replicas(id)),
-            None => self,
-        };
-        let write = match &vm.restore_points {
-            Some(points) => write
-                .expect(Key::Snapshots(id), points.revision)
-                .delete(Key::Snapshots(id)),
-            None => write,
-        };
-        write
-            .expect_seen(Key::VmRecord(id), vm.record.as_ref())
-            .expect_seen(Key::Placement(id), vm.placement.as_ref())
-            .expect_seen(Key::Status(id), vm.status.as_ref())
+        self.expect_vm(id, vm)
+            .delete_seen(Key::Replicas(id), vm.replicas.as_ref())
+            .delete_seen(Key::Snapshots(id), vm.restore_points.as_ref())
             .delete(Key::VmRecord(id))
             .delete(Key::Placement(id))
             .delete(Key::Status(id))

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, Decision, Departure, Environment, Epoch, Heartbeat, HostId, HostInfo,
-    HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, Migration, Network, NetworkAddress,
+    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Environment, Epoch, Heartbeat, HostId,
+    HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, Migration, Network, NetworkAddress,
     NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, ReplicaRecord, RequestId,
     RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
@@ -51,10 +51,27 @@ pub struct VmView {
 }
 
 impl VmView {
+    /// The host that it is placed on.
+    pub fn host(&self) -> Option<HostId> {
+        Some(self.placement.as_ref()?.value.host)
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.value.is_deleted())
+    }
+
+    pub fn is_desired_on(&self) -> bool {
+        self.record.as_ref().map(|record| record.value.power()) == Some(DesiredPower::On)
+    }
+
+    /// Whether any host has created volumes for it.
+    pub fn has_volumes(&self) -> bool {
+        self.status.as_ref().is_some_and(|it| !it.value.volumes.is_empty())
+    }
+
     /// Whether the VM is placed on this host, or is migrating to it.
     pub fn involves_host(&self, host: HostId) -> bool {
-        let is_placed = self.placement.as_ref().is_some_and(|at| at.value.host == host);
-        is_placed || self.migration_to(host).is_some()
+        self.host() == Some(host) || self.migration_to(host).is_some()
     }
 
     /// The migration, unless the VM's placement has changed since it began.
@@ -197,6 +214,14 @@ impl ClusterView {
         operation.filter(|operation| !operation.value.is_finished())
     }
 
+    pub fn vm_record(&self, vm: VmId) -> Option<&VmRecord> {
+        Some(&self.vms.get(&vm)?.record.as_ref()?.value)
+    }
+
+    pub fn host_record(&self, host: HostId) -> Option<&HostRecord> {
+        Some(&self.hosts.get(&host)?.record.as_ref()?.value)
+    }
+
     /// The records of all VMs, with those that are being deleted.
     pub fn vm_records(&self) -> impl Iterator<Item = &VmRecord> {
         let records = self.vms.values().filter_map(|vm| vm.record.as_ref());
@@ -220,25 +245,16 @@ impl ClusterView {
     }
 
     pub fn host_named(&self, name: &str) -> Option<HostId> {
-        let has_name = |view: &&HostView| {
-            view.record
-                .as_ref()
-                .is_some_and(|record| record.value.name().as_str() == name)
-        };
-        let mut hosts = self.hosts.iter();
-        hosts.find(|(_, view)| has_name(view)).map(|(id, _)| *id)
+        let has_name = |host: &HostId| self.host_record(*host).is_some_and(|it| it.name().as_str() == name);
+        self.hosts.keys().copied().find(has_name)
     }
 
     /// The bridge of each network on this host, whether the bridge exists or not.
     pub fn bridges_on(&self, host: HostId) -> BTreeMap<ShortName, BridgeName> {
-        let record = self.hosts.get(&host).and_then(|host| host.record.as_ref());
-        let networks = record.into_iter().flat_map(|record| {
-            let bridge = |network: &Stored<Network>| network.value.bridge_on(record.value.name());
-            self.networks
-                .iter()
-                .map(move |(name, network)| (name.clone(), bridge(network)))
-        });
-        networks.collect()
+        let bridge = |(name, network): (&ShortName, &Stored<Network>)| {
+            Some((name.clone(), network.value.bridge_on(self.host_record(host)?.name())))
+        };
+        self.networks.iter().filter_map(bridge).collect()
     }
 
     /// Whether a network card can be connected on a host that reports these facts.

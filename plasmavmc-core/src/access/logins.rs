@@ -78,8 +78,7 @@ pub fn exchange(
 pub fn revoke(view: &ClusterView, predicate: impl Fn(&Login) -> bool, write: Transaction) -> Transaction {
     let matching = view.logins.iter().filter(|(_, existing)| predicate(&existing.value));
     matching.fold(write, |write, (id, existing)| {
-        let key = Key::Login(id.clone());
-        write.expect(key.clone(), existing.revision).delete(key)
+        write.delete_seen(Key::Login(id.clone()), Some(existing))
     })
 }
 

@@ -75,15 +75,13 @@ impl Scope {
     }
 
     pub fn can_see(&self, view: &ClusterView, vm: VmId) -> bool {
-        let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-        !self.is_limited() || record.is_some_and(|record| self.contains(record.value.spec()))
+        !self.is_limited() || spec_of(view, vm).is_some_and(|spec| self.contains(spec))
     }
 
     /// Whether the caller may learn about a VM through an operation or request id. Only those who started it, or could
     /// see its VM, know that id. So the id suffices for a removed VM, which has no labels any more.
     pub fn is_visible_or_removed(&self, view: &ClusterView, vm: VmId) -> bool {
-        let is_gone = view.vms.get(&vm).is_none_or(|vm| vm.record.is_none());
-        is_gone || self.can_see(view, vm)
+        view.vm_record(vm).is_none() || self.can_see(view, vm)
     }
 
     /// Whether the caller finds an operation in lists: it is about a VM that the caller sees, or the caller asked for it.
@@ -161,14 +159,8 @@ impl Scope {
 
     /// Checks that the quota allows `count` new VMs like this one. `vm` is an unused id.
     pub fn check_clones(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
-        self.charge(
-            view,
-            vm,
-            spec,
-            quota_usage(view, vm, spec, 0).map(|amount| amount * count),
-            Transaction::new(),
-        )
-        .map(drop)
+        let needs = quota_usage(view, vm, spec, 0).map(|amount| amount * count);
+        self.charge(view, vm, spec, needs, Transaction::new()).map(drop)
     }
 
     /// Rejects an action whose disk usage cannot be accounted for, if the user has a disk quota.
@@ -239,9 +231,7 @@ impl Scope {
             takes_more |= is_limited;
         }
         Ok(match takes_more {
-            true => write
-                .expect(Key::User(user.clone()), stored.revision)
-                .put(Entry::User(user.clone(), stored.value.clone())),
+            true => write.put_over(stored.revision, Entry::User(user.clone(), stored.value.clone())),
             false => write,
         })
     }
@@ -259,7 +249,7 @@ pub fn find_referenced(redacted: &ClusterView, reference: &VmRef, before: Option
 }
 
 fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
-    Some(view.vms.get(&vm)?.record.as_ref()?.value.spec())
+    Some(view.vm_record(vm)?.spec())
 }
 
 /// Rejects networks and priorities that the user may not use, unless the VM already has them.

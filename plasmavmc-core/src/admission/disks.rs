@@ -12,9 +12,8 @@ pub fn check_existing_disks(view: &ClusterView, id: VmId, spec: &VmSpec) -> Resu
     let Some((vm, record)) = view.vms.get(&id).and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
         return Ok(());
     };
-    let created = vm.status.as_ref().map(|status| &status.value.volumes);
-    let none = BTreeSet::new();
-    let (old, created) = (record.value.spec(), created.unwrap_or(&none));
+    let Some(status) = &vm.status else { return Ok(()) };
+    let (old, created) = (record.value.spec(), &status.value.volumes);
     check_not_shrunk(old, spec, created)?;
     check_same_format(old, spec, created)?;
     check_same_image(old, spec, created)
@@ -30,13 +29,11 @@ fn check_not_shrunk(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> R
         }
         let existing = old.disks.iter().find(|existing| existing.location == disk.location);
         if let Some(existing) = existing.filter(|existing| existing.size_mb > disk.size_mb) {
-            return Err(AdmissionError::Field {
-                field: format!("disks[{index}].size_mb"),
-                problem: format!(
-                    "is {}, but disk {} is already {} MiB: disks cannot shrink",
-                    disk.size_mb, existing.name, existing.size_mb
-                ),
-            });
+            let problem = format!(
+                "is {}, but disk {} is already {} MiB: disks cannot shrink",
+                disk.size_mb, existing.name, existing.size_mb
+            );
+            return Err(AdmissionError::field(format!("disks[{index}].size_mb"), problem));
         }
     }
     Ok(())
@@ -50,10 +47,10 @@ fn check_same_format(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> 
     };
     match new.disks.iter().position(is_changed) {
         None => Ok(()),
-        Some(index) => Err(AdmissionError::Field {
-            field: format!("disks[{index}].format"),
-            problem: "cannot be changed for an existing volume".to_owned(),
-        }),
+        Some(index) => Err(AdmissionError::field(
+            format!("disks[{index}].format"),
+            "cannot be changed for an existing volume",
+        )),
     }
 }
 
@@ -67,15 +64,13 @@ fn check_same_image(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> R
             continue;
         };
         let name = |disk: &Disk| disk.image.as_ref().map_or("none".to_owned(), ToString::to_string);
-        return Err(AdmissionError::Field {
-            field: format!("disks[{index}].image"),
-            problem: format!(
-                "is {}, but disk {} was already created from {}: add a new disk with a different volume instead",
-                name(disk),
-                existing.name,
-                name(existing)
-            ),
-        });
+        let problem = format!(
+            "is {}, but disk {} was already created from {}: add a new disk with a different volume instead",
+            name(disk),
+            existing.name,
+            name(existing)
+        );
+        return Err(AdmissionError::field(format!("disks[{index}].image"), problem));
     }
     Ok(())
 }

@@ -14,10 +14,8 @@ pub fn check_scope(scope: &Scope, requested: &VmSpec, before: Option<&VmSpec>) -
         return Ok(());
     };
     if !scope.contains(requested) {
-        return Err(AdmissionError::Field {
-            field: format!("labels.{key}"),
-            problem: format!("must be {value}: you are limited to VMs with this label"),
-        });
+        let problem = format!("must be {value}: you are limited to VMs with this label");
+        return Err(AdmissionError::field(format!("labels.{key}"), problem));
     }
     let existing = before.map(pool_files).unwrap_or_default();
     if pool_files(requested).iter().any(|file| !existing.contains(file)) {

@@ -29,7 +29,7 @@ use crate::placement::check_size;
 use crate::replicas::record;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::Rejection;
+use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
@@ -42,6 +42,13 @@ pub enum AdmissionError {
 }
 
 impl AdmissionError {
+    pub(crate) fn field(field: impl Into<String>, problem: impl Into<String>) -> Self {
+        Self::Field {
+            field: field.into(),
+            problem: problem.into(),
+        }
+    }
+
     /// Adds a field error to `checks`, so that all are reported together. Returns any other error.
     pub fn collect(self, checks: &mut Validator, object: &str) -> Result<(), Self> {
         match self {
@@ -54,56 +61,31 @@ impl AdmissionError {
 }
 
 impl Rejection {
-    fn basic(code: Code, reason: &'static str, message: String) -> Self {
-        Self {
-            code,
-            reason,
-            message,
-            operation: None,
-            details: Vec::new(),
-        }
-    }
-
     pub fn needs_admin(action: String) -> Self {
-        Self::basic(
-            Code::PermissionDenied,
-            "NEEDS_ADMIN",
-            format!("only an admin can {action}: ask an admin, or run this as root on a host"),
-        )
+        let message = format!("only an admin can {action}: ask an admin, or run this as root on a host");
+        rejection(Code::PermissionDenied, "NEEDS_ADMIN", message)
     }
 
     pub fn needs_full_view(action: &str) -> Self {
-        Self::basic(
-            Code::PermissionDenied,
-            "NEEDS_FULL_VIEW",
-            format!("only users with access to all VMs can {action}: ask an admin"),
-        )
+        let message = format!("only users with access to all VMs can {action}: ask an admin");
+        rejection(Code::PermissionDenied, "NEEDS_FULL_VIEW", message)
     }
 
     fn name_taken(name: String) -> Self {
-        Self::basic(
-            Code::AlreadyExists,
-            "NAME_TAKEN",
-            format!("VM {name} already exists: update it, delete it, or choose another name"),
-        )
+        let message = format!("VM {name} already exists: update it, delete it, or choose another name");
+        rejection(Code::AlreadyExists, "NAME_TAKEN", message)
     }
 
     pub(crate) fn name_hidden(name: String) -> Self {
-        Self::basic(
-            Code::AlreadyExists,
-            "NAME_TAKEN",
-            format!("the name {name} is already in use: choose another one"),
-        )
+        let message = format!("the name {name} is already in use: choose another one");
+        rejection(Code::AlreadyExists, "NAME_TAKEN", message)
     }
 
     pub fn stale_generation(expected: u64, current: u64) -> Self {
         let message = format!(
             "the VM was modified by another request (generation {current}, expected {expected}): reload it and try again"
         );
-        Self {
-            details: vec![("generation", current.to_string())],
-            ..Self::basic(Code::Aborted, "STALE_GENERATION", message)
-        }
+        rejection(Code::Aborted, "STALE_GENERATION", message).with("generation", current)
     }
 }
 
@@ -162,7 +144,7 @@ impl AdmissionControl<'_> {
         if let Some(number) = new.number.filter(|number| view.numbers.contains_key(number)) {
             let message =
                 format!("vmid {number} is already in use: choose another, or omit it to assign one automatically");
-            return Err(Rejection::basic(Code::AlreadyExists, "VMID_TAKEN", message).into());
+            return Err(rejection(Code::AlreadyExists, "VMID_TAKEN", message).into());
         }
         Ok((spec, new.number, charge))
     }
@@ -231,12 +213,7 @@ impl AdmissionControl<'_> {
         let no_ha = affects_ha
             .then(|| ha::check_requirements(view, spec, self.voters))
             .flatten();
-        let no_ha = no_ha.map(|obstacle| {
-            (
-                "ha".to_owned(),
-                format!("is on, but the VM cannot fail over: {obstacle}"),
-            )
-        });
+        let no_ha = no_ha.map(|why| ("ha".to_owned(), format!("is on, but the VM cannot fail over: {why}")));
         let no_replicas = record::check_spec(view, spec).map(|problem| ("replicas".to_owned(), problem));
         resource_problems(view, spec, old)
             .into_iter()
@@ -292,15 +269,7 @@ fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, AdmissionError> 
 
 /// Refuses to change a deleted VM, or one that is not at the expected generation. 0 accepts any generation.
 pub fn check_generation(record: &VmRecord, expected: u64) -> Result<(), AdmissionError> {
-    if record.is_deleted() {
-        return Err(AdmissionError::Rejected(Rejection {
-            code: Code::FailedPrecondition,
-            reason: "VM_DELETED",
-            message: format!("VM {} is being deleted, which cannot be undone", record.spec().name),
-            operation: None,
-            details: Vec::new(),
-        }));
-    }
+    check_not_deleted(record, &[])?;
     let now = record.generation().get();
     if expected != 0 && expected != now {
         return Err(Rejection::stale_generation(expected, now).into());

@@ -51,23 +51,18 @@ fn check_overlap(view: &ClusterView, network: &Network) -> Result<(), AdmissionE
     };
     let is_inside = |host: &&HostRecord| ip_of(host).is_some_and(|ip| subnet.contains(&ip));
     if let Some(host) = view.host_records().find(is_inside) {
-        return Err(AdmissionError::Field {
-            field: "subnet".to_owned(),
-            problem: format!(
-                "is {subnet}, which overlaps the network of host {}: choose another subnet",
-                host.name()
-            ),
-        });
+        let problem = format!(
+            "is {subnet}, which overlaps the network of host {}: choose another subnet",
+            host.name()
+        );
+        return Err(AdmissionError::field("subnet", problem));
     }
     match private_networks(view).find(|(_, other)| overlap(&other.subnet, &private.subnet)) {
         None => Ok(()),
-        Some((other, known)) => Err(AdmissionError::Field {
-            field: "subnet".to_owned(),
-            problem: format!(
-                "is {}, which overlaps network {other} ({})",
-                private.subnet, known.subnet
-            ),
-        }),
+        Some((other, known)) => Err(AdmissionError::field(
+            "subnet",
+            format!("is {subnet}, which overlaps network {other} ({})", known.subnet),
+        )),
     }
 }
 
@@ -84,13 +79,13 @@ fn check_vlan_free(view: &ClusterView, network: &Network) -> Result<(), Admissio
     };
     match view.networks.values().find(|other| vlan_of(&other.value) == Some(vlan)) {
         None => Ok(()),
-        Some(other) => Err(AdmissionError::Field {
-            field: "vlan".to_owned(),
-            problem: format!(
+        Some(other) => Err(AdmissionError::field(
+            "vlan",
+            format!(
                 "is {vlan}, which is already in use by network {}: use that network instead",
                 other.value.name
             ),
-        }),
+        )),
     }
 }
 
@@ -111,9 +106,9 @@ pub fn check_hosts_exist(
     let mut hosts = new.difference(&before);
     match hosts.find(|host| view.host_named(host.as_str()).is_none()) {
         None => Ok(()),
-        Some(host) => Err(AdmissionError::Field {
-            field: format!("bridges.{host}"),
-            problem: "refers to a host that does not exist".to_owned(),
-        }),
+        Some(host) => Err(AdmissionError::field(
+            format!("bridges.{host}"),
+            "refers to a host that does not exist",
+        )),
     }
 }

@@ -86,13 +86,7 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             } else {
                 return None;
             };
-        Some((
-            format!("leftover {vm}"),
-            Problem {
-                text,
-                delay_ms: SHORT_DELAY_MS,
-            },
-        ))
+        Some((format!("leftover {vm}"), Problem::after(SHORT_DELAY_MS, text)))
     };
     view.vm_records().filter_map(leftover).collect()
 }
@@ -109,11 +103,9 @@ pub fn plans_of<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortN
 /// The VMs that a plan names, by their current names.
 pub fn named_vms(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
     let current = |name: &VmName| {
-        let record = plan.vm_ids.get(name).and_then(|id| view.vms.get(id)?.record.as_ref());
-        let renamed = record.filter(|record| !record.value.is_deleted());
-        let renamed = renamed
-            .map(|record| record.value.spec().name.clone())
-            .filter(|now| now != name);
+        let record = plan.vm_ids.get(name).and_then(|id| view.vm_record(*id));
+        let renamed = record.filter(|record| !record.is_deleted() && record.spec().name != *name);
+        let renamed = renamed.map(|record| record.spec().name.clone());
         let own = (renamed.is_none() || view.names.contains_key(name)).then(|| name.clone());
         own.into_iter().chain(renamed)
     };
@@ -141,8 +133,7 @@ pub fn follow_rename(view: &ClusterView, record: &VmRecord, new_name: &VmName, m
             continue;
         }
         plan.vm_ids.insert(key.clone(), vm);
-        write = write.expect(Key::BackupPlan(plan_name.clone()), stored.revision);
-        write = write.put(Entry::BackupPlan(plan_name.clone(), plan));
+        write = write.put_over(stored.revision, Entry::BackupPlan(plan_name.clone(), plan));
     }
     write
 }
@@ -160,6 +151,18 @@ fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
 fn last_backup_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
     let last_ms = state.planned_at_ms.get(plan).copied();
     last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + GRACE_MS)
+}
+
+fn backup_state(view: &ClusterView, vm: VmId, target: &ShortName) -> BackupState {
+    let mut states = snapshots::restore_points(view, vm).backups;
+    states.remove(target).unwrap_or_default()
+}
+
+fn disk_work(task: &Task) -> Option<&DiskTask> {
+    match task {
+        Task::Disks { work, .. } => Some(work),
+        _ => None,
+    }
 }
 
 fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
@@ -190,15 +193,7 @@ pub fn next_due_task(
     utc_offset_s: impl Fn(&str) -> i32,
 ) -> Option<Task> {
     let open = view.unfinished_operations();
-    let is_planned = |task: &Task| {
-        matches!(
-            task,
-            Task::Disks {
-                work: DiskTask::Backup { .. } | DiskTask::Test { .. },
-                ..
-            }
-        )
-    };
+    let is_planned = |task: &Task| matches!(disk_work(task), Some(DiskTask::Backup { .. } | DiskTask::Test { .. }));
     let running = open
         .filter(|job| job.host() == Some(host) && is_planned(&job.task))
         .count();
@@ -210,21 +205,13 @@ pub fn next_due_task(
             let Some(disks) = VmDisks::resolve(view, vm).ok().filter(|disks| disks.host == host) else {
                 continue;
             };
-            let state = snapshots::restore_points(view, vm)
-                .backups
-                .remove(&plan.target)
-                .unwrap_or_default();
-            let (target, plan_name) = (plan.target.clone(), Some(name.clone()));
+            let state = backup_state(view, vm, &plan.target);
+            let target = plan.target.clone();
             let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
             let (work, order) = if is_backup_due(name, since_ms, &state, now_ms) {
                 let last_ms = last_backup_ms(name, &state, now_ms).unwrap_or(0);
-                (
-                    DiskTask::Backup {
-                        target,
-                        plan: plan_name,
-                    },
-                    last_ms,
-                )
+                let plan = Some(name.clone());
+                (DiskTask::Backup { target, plan }, last_ms)
             } else if is_test_due(plan, &state, now_ms) {
                 (DiskTask::Test { target }, u64::MAX)
             } else {
@@ -310,11 +297,8 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             add(format!("key {name}"), LONG_DELAY_MS, text);
         }
         if !target.value.problem.is_empty() {
-            add(
-                format!("target {name}"),
-                LONG_DELAY_MS,
-                format!("backup target {name}: {}", target.value.problem),
-            );
+            let text = format!("backup target {name}: {}", target.value.problem);
+            add(format!("target {name}"), LONG_DELAY_MS, text);
         }
     }
     for (name, plan) in &view.backup_plans {
@@ -330,10 +314,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         plans.sort_by_key(|(_, plan)| Reverse(plan.every_s));
         for (plan_name, plan) in plans {
             let target = &plan.target;
-            let state = snapshots::restore_points(view, vm)
-                .backups
-                .remove(target)
-                .unwrap_or_default();
+            let state = backup_state(view, vm, target);
             let subject = format!("backup {vm} {target}");
             match (
                 overdue_message(view, record, (plan_name, plan), &state, now_ms),
@@ -341,11 +322,8 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             ) {
                 (Some(late), why) => {
                     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-                    add(
-                        subject,
-                        SHORT_DELAY_MS,
-                        format!("the backup of VM {name} to {target} is overdue. {late}{why}"),
-                    );
+                    let text = format!("the backup of VM {name} to {target} is overdue. {late}{why}");
+                    add(subject, SHORT_DELAY_MS, text);
                 }
                 (None, Some(why)) => add(
                     subject,
@@ -401,18 +379,11 @@ fn overdue_message(
         });
     }
     // A VM gets its disks at its first start. An old VM may have come into the plan just now.
-    let status = view.vms.get(&record.id()).and_then(|vm| vm.status.as_ref());
-    let has_data = status.is_some_and(|status| !status.value.volumes.is_empty());
+    let has_data = view.vms.get(&record.id()).is_some_and(|vm| vm.has_volumes());
     // A host backs up few VMs at a time, and first those without a backup.
     let host = VmDisks::resolve(view, record.id()).ok().map(|disks| disks.host);
     let is_backing_up = |job: &Operation| {
-        let is_backup = matches!(
-            job.task,
-            Task::Disks {
-                work: DiskTask::Backup { .. },
-                ..
-            }
-        );
+        let is_backup = matches!(disk_work(&job.task), Some(DiskTask::Backup { .. }));
         is_backup && job.host() == host && !job.is_finished() && !is_late(job.created_at_ms)
     };
     let is_queued = state.failure.is_none() && view.operations.values().any(|job| is_backing_up(&job.value));
@@ -507,8 +478,7 @@ pub fn edit_target(
     };
     let mut target = stored.value.clone();
     change(&mut target);
-    let write = write.expect(Key::BackupTarget(name.clone()), stored.revision);
-    write.put(Entry::BackupTarget(name.clone(), target))
+    write.put_over(stored.revision, Entry::BackupTarget(name.clone(), target))
 }
 
 /// Only a full check clears a problem that begins like this, and nothing else replaces it.
@@ -532,20 +502,15 @@ pub fn record_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bo
         text: text.to_owned(),
     });
     let noted = match task {
-        Task::Disks {
-            vm,
-            work: DiskTask::Backup { target, .. },
-            ..
-        } => snapshots::edit(view, *vm, |restore_points| {
-            restore_points.backups.entry(target.clone()).or_default().failure = failure
-        }),
-        Task::Disks {
-            vm,
-            work: DiskTask::Test { target },
-            ..
-        } => snapshots::edit(view, *vm, |restore_points| {
-            restore_points.backups.entry(target.clone()).or_default().test_failure = failure
-        }),
+        Task::Disks { vm, work, .. } => match work {
+            DiskTask::Backup { target, .. } => snapshots::edit(view, *vm, |restore_points| {
+                restore_points.backups.entry(target.clone()).or_default().failure = failure
+            }),
+            DiskTask::Test { target } => snapshots::edit(view, *vm, |restore_points| {
+                restore_points.backups.entry(target.clone()).or_default().test_failure = failure
+            }),
+            _ => None,
+        },
         Task::Repository { target, work } => Some(edit_target(view, target, Transaction::new(), |it| {
             record_target_failure(it, *work, is_damage, text);
         })),

@@ -109,11 +109,8 @@ fn adapt_disks(
         disk.kept_from = None;
         // A backup has all data of a disk. It shares an image again only if the cluster still has that one.
         if !matches!(disk.backing.as_slice(), [image] if disk.image.is_some() && has_image(view, &image.location)) {
-            *disk = Disk {
-                backing: Vec::new(),
-                image: None,
-                ..disk.clone()
-            };
+            disk.backing.clear();
+            disk.image = None;
         }
     }
     for drive in &mut fields.cdroms {
@@ -217,9 +214,7 @@ pub fn choose_host(
     chosen.map(|chosen| chosen.host).ok_or_else(|| {
         let verdicts = query.iter().flat_map(|query| query.evaluate_hosts());
         let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
-        let each: Vec<String> = verdicts
-            .map(|it| format!("{}: {}", it.host_name, it.reasons.join(", ")))
-            .collect();
+        let each: Vec<String> = verdicts.map(|it| it.describe()).collect();
         let message = format!("no host can run VM {}: {}", record.spec().name, each.join("; "));
         rejection(Code::ResourceExhausted, "NO_HOST", message)
     })
@@ -257,11 +252,10 @@ pub struct Predecessor {
 
 impl Predecessor {
     pub fn of(view: &ClusterView, id: VmId) -> Self {
-        let record = view.vms.get(&id).and_then(|vm| vm.record.as_ref());
-        let record = record.filter(|record| !record.value.is_deleted());
+        let record = view.vm_record(id).filter(|record| !record.is_deleted());
         Self {
             id,
-            spec: record.map(|record| record.value.spec().clone()),
+            spec: record.map(|record| record.spec().clone()),
             former_ids: snapshots::restore_points(view, id).former_ids,
         }
     }
@@ -310,24 +304,20 @@ impl Predecessor {
                 fields.affinity.vms_mut().for_each(renew);
             })?;
             if spec != *record.value.spec() {
-                write = write.expect(Key::VmRecord(record.value.id()), record.revision);
-                write = write.put(record.value.with_spec(spec)?);
+                write = write.put_over(record.revision, record.value.with_spec(spec)?);
             }
         }
         for (name, stored) in &view.backup_plans {
             let mut plan = stored.value.clone();
             plan.vm_ids.values_mut().for_each(renew);
             if plan != stored.value {
-                write = write.expect(Key::BackupPlan(name.clone()), stored.revision);
-                write = write.put(Entry::BackupPlan(name.clone(), plan));
+                write = write.put_over(stored.revision, Entry::BackupPlan(name.clone(), plan));
             }
         }
         for (name, stored) in &view.environments {
             let environment = stored.value.with_vm_ids(renew);
             if environment != stored.value {
-                write = write
-                    .expect(Key::Environment(name.clone()), stored.revision)
-                    .put(environment);
+                write = write.put_over(stored.revision, environment);
             }
         }
         Ok(write)

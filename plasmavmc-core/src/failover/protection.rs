@@ -42,7 +42,7 @@ pub fn unprotected_vms(view: &ClusterView, voters: usize) -> Vec<UnprotectedVm> 
         let record = &vm.record.as_ref()?.value;
         let is_meant = record.spec().ha == HaPolicy::Off || record.power() == DesiredPower::Off;
         let reason = (!is_meant).then(|| unprotected_reason(view, *id, voters))??;
-        let host = vm.placement.as_ref()?.value.host;
+        let host = vm.host()?;
         Some(UnprotectedVm { vm: *id, host, reason })
     });
     unprotected.collect()
@@ -102,10 +102,7 @@ pub fn leased_vms(view: &ClusterView) -> BTreeMap<HostId, Vec<VmId>> {
 /// Simulates the loss of each host that has leased VMs. Returns the losses after which some VMs would fit nowhere.
 pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<CapacityShortfall> {
     let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
-    let memory = |vm: &VmId| {
-        let record = view.vms.get(vm).and_then(|vm| vm.record.as_ref());
-        record.map_or(0, |record| record.value.spec().memory_mb)
-    };
+    let memory = |vm: &VmId| view.vm_record(*vm).map_or(0, |record| record.spec().memory_mb);
     let mut leased: Vec<_> = leased_vms(view).into_iter().collect();
     leased.sort_by_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
     let simulated = leased.into_iter().take(MAX_SIMULATED_FAILURES).map(|(host, vms)| {
@@ -134,18 +131,12 @@ pub fn simulate_failure(
     voters: usize,
 ) -> Vec<(VmId, FailoverOutcome)> {
     let leased = leased_vms(view).remove(&lost).unwrap_or_default();
-    let moves = failover_targets(
-        view,
-        &Scheduler::new(view, heartbeat_ages),
-        ClusterLoad::new(view),
-        lost,
-        leased,
-    )
-    .into_iter();
+    let scheduler = Scheduler::new(view, heartbeat_ages);
+    let moves = failover_targets(view, &scheduler, ClusterLoad::new(view), lost, leased).into_iter();
     let no_capacity = || FailoverOutcome::Waits("no other eligible host has enough capacity".to_owned());
     let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_capacity, FailoverOutcome::StartsOn)));
     let others = view.vms.iter().filter_map(|(id, vm)| {
-        if vm.placement.as_ref()?.value.host != lost {
+        if vm.host()? != lost {
             return ReplicaSet::of(view, *id)?
                 .is_in_sync(lost)
                 .then_some((*id, FailoverOutcome::LosesReplica));
@@ -165,18 +156,12 @@ fn failover_targets(
     lost: HostId,
     mut vms: Vec<VmId>,
 ) -> Vec<(VmId, Option<HostId>)> {
-    let record = |vm: &VmId| {
-        view.vms
-            .get(vm)
-            .and_then(|vm| vm.record.as_ref())
-            .map(|record| &record.value)
-    };
-    vms.sort_by_key(|vm| record(vm).map(boot::sort_key));
+    vms.sort_by_key(|vm| view.vm_record(*vm).map(boot::sort_key));
     loads.mark_lost(lost);
     let place = |vm: &VmId| {
         let query = scheduler.query(&loads, *vm);
         let found = query.and_then(|query| query.choose_where(|host| host != lost).map(|chosen| chosen.host));
-        if let (Some(host), Some(record)) = (found, record(vm)) {
+        if let (Some(host), Some(record)) = (found, view.vm_record(*vm)) {
             loads.place(record, host);
         }
         (*vm, found)

@@ -48,8 +48,7 @@ pub fn propose(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<Balanc
     let (scheduler, mut loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
     while moves.len() < MAX_MOVES {
-        let Some((planned, reason)) = MigrationPlanner::new(view, heartbeat_ages, &scheduler, &loads).balance(&moved)
-        else {
+        let Some((planned, reason)) = MigrationPlanner::new(&scheduler, &loads).balance(&moved) else {
             break;
         };
         let next = BalanceProposal {
@@ -173,17 +172,13 @@ impl<'a> MigrationPlanner<'a> {
     fn describe_benefit(&self, candidate: &MoveCandidate, memory_mb: u64) -> Option<String> {
         let percent = |share: u64| (share * 100 + FULL_SHARE / 2) / FULL_SHARE;
         let change = |host, incoming_mb, outgoing_mb| {
-            let (before, after) = (
-                self.memory_share(host, 0, 0)?,
-                self.memory_share(host, incoming_mb, outgoing_mb)?,
-            );
+            let before = self.memory_share(host, 0, 0)?;
+            let after = self.memory_share(host, incoming_mb, outgoing_mb)?;
             let name = self.view.host_name(host);
             Some(format!("{name} from {}% to {}%", percent(before), percent(after)))
         };
-        let (from, to) = (
-            change(candidate.from, 0, memory_mb)?,
-            change(candidate.to, memory_mb, 0)?,
-        );
+        let from = change(candidate.from, 0, memory_mb)?;
+        let to = change(candidate.to, memory_mb, 0)?;
         let prefers = if candidate.preferences > 0 {
             "preferred by affinity rules; "
         } else {

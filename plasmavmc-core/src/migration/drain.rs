@@ -10,6 +10,7 @@ use plasmavmc_types::{HostId, HostMode, OperationState, VmId};
 
 use super::{MigrationPlanner, PlannedMigration, aborted_migrations, active_vms};
 use crate::placement::{ClusterLoad, Scheduler};
+use crate::stored::Key;
 use crate::view::{ClusterView, HeartbeatAges, HostView};
 
 /// How many VMs leave a host at a time, unless the operator says otherwise.
@@ -54,7 +55,7 @@ pub fn vm_states(
         return Vec::new();
     }
     let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
-    let drain = MigrationPlanner::new(view, heartbeat_ages, &scheduler, &loads).drain(host);
+    let drain = MigrationPlanner::new(&scheduler, &loads).drain(host);
     let step = |vm| {
         view.migration_operation(vm)
             .map(|it| it.value.step.clone())
@@ -75,11 +76,8 @@ pub fn vm_states(
 impl<'a> MigrationPlanner<'a> {
     pub fn drain(&self, host: HostId) -> DrainPlan<'a> {
         let view = self.view;
-        let host_view = view.hosts.get(&host);
-        let departs = host_view.is_some_and(|host| host.departure().is_some());
-        let request_revision = host_view
-            .and_then(|host| host.record.as_ref())
-            .map_or(0, |it| it.revision);
+        let departs = view.hosts.get(&host).is_some_and(|host| host.departure().is_some());
+        let request_revision = view.revision_of(&Key::HostRecord(host));
         let tried = aborted_migrations(view).filter(|operation| operation.revision > request_revision);
         let tried: BTreeMap<_, _> = tried.filter_map(|it| Some((it.value.vm()?, &it.value.state))).collect();
         let mut drain = DrainPlan::default();

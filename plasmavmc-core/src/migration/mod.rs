@@ -48,20 +48,13 @@ pub fn prepare(
     heartbeat_ages: &HeartbeatAges,
     request: MigrationRequest,
 ) -> Result<Migration, Rejection> {
-    MigrationPlanner::new(
-        view,
-        heartbeat_ages,
-        &Scheduler::new(view, heartbeat_ages),
-        &ClusterLoad::new(view),
-    )
-    .prepare(request)
+    MigrationPlanner::new(&Scheduler::new(view, heartbeat_ages), &ClusterLoad::new(view)).prepare(request)
 }
 
 /// Finds destinations for several VMs, on the same load of the hosts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MigrationPlanner<'a> {
     view: &'a ClusterView,
-    heartbeat_ages: &'a HeartbeatAges,
     scheduler: &'a Scheduler<'a>,
     loads: &'a ClusterLoad,
 }
@@ -75,18 +68,9 @@ pub(crate) struct PlannedMigration<'a> {
 }
 
 impl<'a> MigrationPlanner<'a> {
-    pub fn new(
-        view: &'a ClusterView,
-        heartbeat_ages: &'a HeartbeatAges,
-        scheduler: &'a Scheduler<'a>,
-        loads: &'a ClusterLoad,
-    ) -> Self {
-        Self {
-            view,
-            heartbeat_ages,
-            scheduler,
-            loads,
-        }
+    pub fn new(scheduler: &'a Scheduler<'a>, loads: &'a ClusterLoad) -> Self {
+        let view = scheduler.view;
+        Self { view, scheduler, loads }
     }
 
     fn query(&self, record: &VmRecord) -> Option<PlacementQuery<'a>> {
@@ -137,7 +121,7 @@ impl<'a> MigrationPlanner<'a> {
     /// Makes the same checks as for a client.
     fn plan(&self, vm: &VmView, record: &'a VmRecord, to: Option<HostId>) -> Result<PlannedMigration<'a>, Rejection> {
         let (view, id) = (self.view, record.id());
-        let status = visible::vm(view, self.heartbeat_ages, id);
+        let status = visible::vm(view, &self.scheduler.heartbeat_ages, id);
         let admission = admit(OperationKind::Migrate, vm, &view.open_operations(id), &status)?;
         let migration = self.prepare(MigrationRequest {
             vm: id,
@@ -190,7 +174,7 @@ fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
 fn active_vms(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, HostId)> {
     let may_run = |vm: &&VmView| vm.current_status().is_some() && !visible::is_confirmed_stopped(vm);
     let vms = view.vms.values().filter(may_run);
-    vms.filter_map(|vm| Some((vm, &vm.record.as_ref()?.value, vm.placement.as_ref()?.value.host)))
+    vms.filter_map(|vm| Some((vm, &vm.record.as_ref()?.value, vm.host()?)))
 }
 
 /// The migrations that have failed or were cancelled.
@@ -216,7 +200,7 @@ pub(crate) fn destination(
         return Ok(chosen.host);
     }
     let verdicts = query.evaluate_hosts().filter(|verdict| is_eligible(verdict.host));
-    let reasons = verdicts.map(|verdict| format!("{}: {}", verdict.host_name, verdict.reasons.join(", ")));
+    let reasons = verdicts.map(|verdict| verdict.describe());
     let reasons = reasons.reduce(|all, next| format!("{all}; {next}"));
     Err(reasons.unwrap_or_else(|| "the cluster has no other host".to_owned()))
 }
@@ -241,10 +225,7 @@ pub fn check_spec_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejectio
         "VM {} is being migrated (operation {id}): wait for the migration to finish, or cancel it",
         has.name
     );
-    Err(Rejection {
-        operation: Some(id),
-        ..rejection(Code::FailedPrecondition, "VM_MIGRATING", message)
-    })
+    Err(rejection(Code::FailedPrecondition, "VM_MIGRATING", message).blocked_by(id))
 }
 
 /// Adds the record to the transaction that creates its operation.
@@ -284,8 +265,7 @@ pub fn abort(
 }
 
 pub(crate) fn delete(vm: VmId, migration: &Stored<Migration>) -> Transaction {
-    let key = Key::Migration(vm);
-    Transaction::new().expect(key.clone(), migration.revision).delete(key)
+    Transaction::new().delete_seen(Key::Migration(vm), Some(migration))
 }
 
 #[cfg(test)]

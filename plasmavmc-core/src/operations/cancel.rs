@@ -28,11 +28,8 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     };
     let migration = vm.and_then(|vm| vm.migration.as_ref());
     if let Some(migration) = migration.filter(|migration| migration.value.operation == *id) {
-        let cancelled =
-            operation
-                .value
-                .with_state(OperationState::Cancelled, "the VM stays on the source host", now_ms);
-        return Ok(migration::delete(*vm_id, migration).replace_operation(operation, cancelled));
+        let step = "the VM stays on the source host";
+        return Ok(migration::delete(*vm_id, migration).advance(operation, OperationState::Cancelled, step, now_ms));
     }
     let why_not = match operation.value.state {
         _ if *kind == OperationKind::Delete => Some("cannot be undone"),
@@ -41,10 +38,7 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     };
     if let Some(why_not) = why_not {
         let message = format!("the {kind} of VM {name} {why_not}");
-        return Err(Rejection {
-            operation: Some(*id),
-            ..rejection(Code::FailedPrecondition, "NOT_CANCELLABLE", message)
-        });
+        return Err(rejection(Code::FailedPrecondition, "NOT_CANCELLABLE", message).blocked_by(*id));
     }
     let Some(vm) = vm.filter(|vm| kind.starts_vm() && !has_started(vm)) else {
         return Ok(change);

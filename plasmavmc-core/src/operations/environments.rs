@@ -23,10 +23,7 @@ pub fn settle(view: &ClusterView, name: &ShortName) -> Transaction {
 
 /// The record without objects that are gone, or that could not be created.
 pub fn without_missing_objects(view: &ClusterView, known: &Environment) -> Environment {
-    let has_vm = |id: &VmId| {
-        let record = view.vms.get(id).and_then(|vm| vm.record.as_ref());
-        record.is_some_and(|record| !record.value.is_deleted())
-    };
+    let has_vm = |id: &VmId| view.vm_record(*id).is_some_and(|record| !record.is_deleted());
     let mut next = known.clone();
     next.objects.retain(|object| match object {
         EnvironmentObject::Vm { id, .. } => has_vm(id),

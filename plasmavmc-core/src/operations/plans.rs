@@ -87,14 +87,8 @@ pub fn power(
             continue;
         }
         for probe in options.probes.iter().cloned() {
-            items.then(
-                name,
-                WorkAction::Probe {
-                    vm,
-                    probe,
-                    timeout_s: options.probe_timeout_s,
-                },
-            );
+            let timeout_s = options.probe_timeout_s;
+            items.then(name, WorkAction::Probe { vm, probe, timeout_s });
         }
     }
     items.build(WorkflowKind::Lifecycle(kind), subject_of(&vms), 1)
@@ -118,14 +112,12 @@ pub fn cold_migration(
 
 pub fn balance(mut items: WorkflowBuilder<'_>, view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Workflow {
     for proposal in balance::propose(view, heartbeat_ages) {
-        items.then(
-            view.vm_name(proposal.vm),
-            WorkAction::Migrate {
-                vm: proposal.vm,
-                to: Some(proposal.to),
-                is_cold: false,
-            },
-        );
+        let action = WorkAction::Migrate {
+            vm: proposal.vm,
+            to: Some(proposal.to),
+            is_cold: false,
+        };
+        items.then(view.vm_name(proposal.vm), action);
     }
     items.build(WorkflowKind::Balance, "the cluster", 1)
 }
@@ -141,33 +133,21 @@ pub fn clone(
     let spec = source.spec();
     for disk in spec.writable_disks() {
         source_disk(view, source.id(), disk.name.as_str())?;
-        items
-            .then(
-                &spec.name,
-                WorkAction::CopyDisk {
-                    vm: source.id(),
-                    generation: source.generation().get(),
-                    disk: disk.name.clone(),
-                },
-            )
-            .stage = 0;
+        let action = WorkAction::CopyDisk {
+            vm: source.id(),
+            generation: source.generation().get(),
+            disk: disk.name.clone(),
+        };
+        items.then(&spec.name, action).stage = 0;
     }
     let mut creations = Vec::new();
     for name in names {
-        let vm = VmId::from_uuid(items.new_id().as_uuid());
-        creations.push((
-            name,
-            items
-                .then(
-                    name,
-                    WorkAction::CloneVm {
-                        vm,
-                        source: source.id(),
-                        powered_off,
-                    },
-                )
-                .id,
-        ));
+        let action = WorkAction::CloneVm {
+            vm: VmId::from_uuid(items.new_id().as_uuid()),
+            source: source.id(),
+            powered_off,
+        };
+        creations.push((name, items.then(name, action).id));
     }
     for (name, operation) in creations.into_iter().filter(|_| !powered_off) {
         items.then(name, WorkAction::Await { operation });

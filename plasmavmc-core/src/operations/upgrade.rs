@@ -46,13 +46,8 @@ pub fn risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> 
     if others * 2 <= voters && voters > 2 {
         return Some("the cluster would have no quorum without this host".to_owned());
     }
-    missing_replica(
-        view,
-        view.vms
-            .keys()
-            .copied()
-            .filter(|vm| running_attempt(view, *vm).is_some()),
-    )
+    let running = view.vms.keys().filter(|vm| running_attempt(view, **vm).is_some());
+    missing_replica(view, running.copied())
 }
 
 /// Describes a guest that did not keep running during the installation.

@@ -92,10 +92,7 @@ pub fn check(view: &ClusterView, workflow: &Workflow, requester: Option<&Request
         other.task.verb(),
         other.id
     );
-    Err(Rejection {
-        operation: Some(other.id),
-        ..rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
-    })
+    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id))
 }
 
 fn conflicts(one: &Workflow, other: &Workflow) -> bool {
@@ -242,9 +239,7 @@ pub(super) fn conflict_guard(view: &ClusterView, workflow: &Workflow) -> Transac
         WorkflowKind::Upgrade | WorkflowKind::Balance | WorkflowKind::Patch
     );
     match view.get(&Key::CONFIG).filter(|_| can_conflict) {
-        Some(config) => Transaction::new()
-            .expect(Key::CONFIG, config.revision)
-            .put(config.value),
+        Some(config) => Transaction::new().put_over(config.revision, config.value),
         None => Transaction::new(),
     }
 }

@@ -270,12 +270,8 @@ impl<'a> VmConstraints<'a> {
     /// A VM that has KVM is emulated only on hosts that it names.
     fn needs_kvm_on(&self, host: &HostName) -> bool {
         let affinity = &self.record.spec().affinity;
-        let placement = self
-            .view
-            .vms
-            .get(&self.record.id())
-            .and_then(|vm| vm.placement.as_ref());
-        let own = placement.and_then(|placed| self.view.hosts.get(&placed.value.host)?.heartbeat.as_ref());
+        let owner = self.view.vms.get(&self.record.id()).and_then(|vm| vm.host());
+        let own = owner.and_then(|owner| self.view.hosts.get(&owner)?.heartbeat.as_ref());
         own.is_some_and(|own| own.value.facts.has_kvm())
             && !affinity.hosts.contains(host)
             && !affinity.prefer_hosts.contains(host)
@@ -357,15 +353,13 @@ fn kept_host(view: &ClusterView, record: &VmRecord) -> Option<HostId> {
         .disks
         .iter()
         .find_map(|disk| kept_volume_host(view, disk))?;
-    let status = view.vms.get(&record.id()).and_then(|vm| vm.status.as_ref());
-    status
-        .is_none_or(|status| status.value.volumes.is_empty())
-        .then_some(host)
+    let has_volumes = view.vms.get(&record.id()).is_some_and(|vm| vm.has_volumes());
+    (!has_volumes).then_some(host)
 }
 
 fn locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &VmRecord) -> Option<DataLocality> {
     let vm = view.vms.get(&record.id())?;
-    let owner = vm.placement.as_ref()?.value.host;
+    let owner = vm.host()?;
     // Before the first claim, the VM has no data on any host.
     vm.status.as_ref()?;
     let heartbeat = view.hosts.get(&owner).and_then(|host| host.heartbeat.as_ref());

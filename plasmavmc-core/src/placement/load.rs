@@ -81,19 +81,15 @@ impl ClusterLoad {
                 let is_host_alive = !is_closed && !is_host_removed(view, vm);
                 let mut size = size_of(&record.value);
                 size.memory_mb = size.memory_mb.max(running_memory_mb(vm));
-                loads.put(
-                    *id,
-                    host,
-                    uses_resources(vm, &record.value).then_some(size),
-                    is_host_alive,
-                );
+                let size = uses_resources(vm, &record.value).then_some(size);
+                loads.put(*id, host, size, is_host_alive);
             }
             if let Some(migration) = vm.current_migration() {
                 let destination = migration.value.to.placement.host;
                 loads.hosts.entry(destination).or_default().add(size_of(&record.value));
                 loads.destinations.insert(*id, destination);
             }
-            let is_desired_on = |id: &VmId| view.vms.get(id).is_some_and(should_run);
+            let is_desired_on = |id: &VmId| view.vms.get(id).is_some_and(VmView::is_desired_on);
             let partners = record.value.spec().affinity.together_with.iter();
             for other in partners.filter(|other| is_desired_on(id) && is_desired_on(other)) {
                 loads.together.entry(*id).or_default().insert(*other);
@@ -198,12 +194,6 @@ impl LoadExcludingVm<'_> {
         }
         load
     }
-}
-
-fn should_run(vm: &VmView) -> bool {
-    vm.record
-        .as_ref()
-        .is_some_and(|record| record.value.power() == DesiredPower::On)
 }
 
 /// Whether a VM uses resources on its host: it should run, or may still be running.

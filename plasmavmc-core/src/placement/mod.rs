@@ -39,6 +39,11 @@ pub struct HostFit {
 }
 
 impl HostFit {
+    /// The host, and why the VM does not fit there.
+    pub(crate) fn describe(&self) -> String {
+        format!("{}: {}", self.host_name, self.reasons.join(", "))
+    }
+
     pub fn fits(&self) -> bool {
         self.reasons.is_empty()
     }
@@ -61,13 +66,10 @@ pub fn missing_host_resources(view: &ClusterView, vm: VmId) -> Vec<String> {
     let host = host.and_then(|host| Some((host.record.as_ref()?, host.heartbeat.as_ref()?)));
     if let (Some(vm), Some((record, heartbeat))) = (&entry.record, host) {
         let loads = ClusterLoad::new(view);
-        VmConstraints::new(view, &HeartbeatAges::default(), &loads, &vm.value).check_pools_and_networks(
-            record.value.name(),
-            &heartbeat.value,
-            &mut |reason| {
-                reasons.push(reason.to_string());
-            },
-        );
+        let constraints = VmConstraints::new(view, &HeartbeatAges::default(), &loads, &vm.value);
+        constraints.check_pools_and_networks(record.value.name(), &heartbeat.value, &mut |reason| {
+            reasons.push(reason.to_string());
+        });
     }
     reasons
 }
@@ -75,8 +77,8 @@ pub fn missing_host_resources(view: &ClusterView, vm: VmId) -> Vec<String> {
 /// All hosts in the order of their names, collected once for many VMs.
 #[derive(Debug)]
 pub struct Scheduler<'a> {
-    view: &'a ClusterView,
-    heartbeat_ages: HeartbeatAges,
+    pub(crate) view: &'a ClusterView,
+    pub(crate) heartbeat_ages: HeartbeatAges,
     candidates: Vec<HostCandidate<'a>>,
 }
 
@@ -97,13 +99,8 @@ impl<'a> Scheduler<'a> {
     /// Prepares the check of a VM against all hosts with their current load.
     pub fn query<'p>(&'p self, loads: &'p ClusterLoad, vm: VmId) -> Option<PlacementQuery<'p>> {
         let constraints = |vm: VmId| {
-            let record = self.view.vms.get(&vm)?.record.as_ref()?;
-            Some(VmConstraints::new(
-                self.view,
-                &self.heartbeat_ages,
-                loads,
-                &record.value,
-            ))
+            let record = self.view.vm_record(vm)?;
+            Some(VmConstraints::new(self.view, &self.heartbeat_ages, loads, record))
         };
         Some(PlacementQuery {
             candidates: &self.candidates,
@@ -201,7 +198,7 @@ impl<'p> PlacementQuery<'p> {
         let each = self
             .evaluate_hosts()
             .take(MAX_LISTED_HOSTS)
-            .map(|verdict| format!("{}: {}", verdict.host_name, verdict.reasons.join(", ")));
+            .map(|verdict| verdict.describe());
         let each = each.collect::<Vec<_>>().join("; ");
         match self.candidates.len() {
             0 => "no host has joined the cluster yet".to_owned(),
@@ -220,10 +217,8 @@ impl<'p> PlacementQuery<'p> {
     /// The share of memory that would stay free, in millionths and counted three times, plus the same for processors.
     fn free_capacity_score(&self, candidate: &HostCandidate<'_>) -> i64 {
         let Some(heartbeat) = candidate.heartbeat else { return 0 };
-        let (load, spec) = (
-            self.constraints.other_loads.host_load(candidate.host),
-            self.constraints.record.spec(),
-        );
+        let load = self.constraints.other_loads.host_load(candidate.host);
+        let spec = self.constraints.record.spec();
         let free = |capacity: u64, used: u64, needed: u64| {
             let left = capacity.saturating_sub(used).saturating_sub(needed);
             left.saturating_mul(1_000_000) / capacity.max(1)

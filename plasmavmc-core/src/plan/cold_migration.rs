@@ -30,7 +30,7 @@ pub fn migrate_cold(
     let found = view
         .vms
         .get(&id)
-        .and_then(|vm| Some((vm, undeleted_record(vm)?, vm.placement.as_ref()?.value.host)));
+        .and_then(|vm| Some((vm, undeleted_record(vm)?, vm.host()?)));
     let (vm, record, from) = found.ok_or_else(|| cannot("it is not placed on a host until it starts"))?;
     if let Some(why) = planner.recovery_hold_reason(vm, &record.value) {
         return Err(cannot(&why));

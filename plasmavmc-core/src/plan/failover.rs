@@ -17,7 +17,7 @@ use plasmavmc_types::{
     HaPolicy, HostId, ObservedState, Operation, OperationKind, OperationState, Session, VmId, VmRecord,
 };
 
-use super::place::{HostAssignment, HostChoice, HostSearch};
+use super::place::{HostChoice, HostSearch};
 use super::{ControlKind, ControlPlanner, should_run};
 use crate::stored::{Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
@@ -91,24 +91,11 @@ impl<'a> ControlPlanner<'a> {
     }
 
     fn move_from_fenced(&mut self, vm: &VmView, record: &Stored<VmRecord>, choice: HostChoice) -> bool {
-        let Some(from) = &vm.placement else { return false };
-        let placement = from
-            .value
-            .next_in(self.view.settings().recovery.generation, choice.host);
-        let source = from.value.host;
+        let Some(source) = vm.host() else { return false };
         let (name, source_name) = (&choice.name, self.view.host_name(source));
         let text = format!("failover to {name}: host {source_name} was fenced");
-        let session = self.session_of(source);
-        let assignment = HostAssignment {
-            kind: ControlKind::Failover,
-            vm,
-            record,
-            choice,
-            text,
-        };
-        self.assign(assignment, placement, |change| {
-            change.expect_seen(Key::Session(source), session)
-        })
+        let still_fenced = Transaction::new().expect_seen(Key::Session(source), self.session_of(source));
+        self.assign(ControlKind::Failover, vm, record, choice, text, still_fenced)
     }
 
     /// A VM whose desired power is off is not started anywhere, and must not be thawed either. A higher incarnation on
@@ -160,10 +147,7 @@ impl<'a> ControlPlanner<'a> {
         stops.into_iter().fold(change, |change, operation| {
             let step = format!("host {host} was fenced: the VM is not running and will not be resumed");
             self.touched.insert(operation.value.id);
-            change.replace_operation(
-                operation,
-                operation.value.with_state(OperationState::Done, step, self.now_ms),
-            )
+            change.advance(operation, OperationState::Done, &step, self.now_ms)
         })
     }
 }

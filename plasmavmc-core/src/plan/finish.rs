@@ -28,8 +28,7 @@ impl<'a> ControlPlanner<'a> {
                 continue;
             }
             if let Some((state, step)) = self.final_state(operation) {
-                let ended = operation.value.with_state(state, step, self.now_ms);
-                let change = Transaction::new().replace_operation(operation, ended);
+                let change = Transaction::new().advance(operation, state, &step, self.now_ms);
                 self.touched.insert(operation.value.id);
                 self.push_action(ControlKind::FinishOperation, operation.value.vm(), change);
             }
@@ -60,9 +59,7 @@ impl<'a> ControlPlanner<'a> {
                  killed when the host returns";
             return Some((OperationState::Done, step.to_owned()));
         }
-        let is_alive = |owner| host(self.view, self.heartbeat_ages, owner).state == HostState::Alive;
-        let owner = vm.placement.as_ref().map(|placement| placement.value.host);
-        if kind == OperationKind::Delete && is_terminated(vm) && !owner.is_some_and(is_alive) {
+        if kind == OperationKind::Delete && is_terminated(vm) && !self.is_host_alive(vm) {
             let step = "the VM is not running; its disks will be deleted when its host is back online";
             return Some((OperationState::Done, step.to_owned()));
         }
@@ -95,7 +92,6 @@ impl<'a> ControlPlanner<'a> {
                 ),
             });
         }
-        let placement = vm.placement.as_ref()?;
         let status = &vm.current_status()?.value;
         match &status.state {
             ObservedState::Failed { reason } if is_current_generation(status, record) => {
@@ -103,22 +99,21 @@ impl<'a> ControlPlanner<'a> {
                 let error = Code::FailedPrecondition.error("VM_FAILED", message);
                 Some((OperationState::Failed(error), "the VM failed to start".to_owned()))
             }
-            ObservedState::Running | ObservedState::Paused { .. } => {
-                let is_alive = host(self.view, self.heartbeat_ages, placement.value.host).state == HostState::Alive;
-                is_alive.then(|| (OperationState::Done, "running".to_owned()))
-            }
+            ObservedState::Running | ObservedState::Paused { .. } => self
+                .is_host_alive(vm)
+                .then(|| (OperationState::Done, "running".to_owned())),
             _ => None,
         }
     }
 
+    fn is_host_alive(&self, vm: &VmView) -> bool {
+        vm.host()
+            .is_some_and(|owner| host(self.view, self.heartbeat_ages, owner).state == HostState::Alive)
+    }
+
     fn has_timed_out(&self, operation: &Operation, vm: &VmView) -> bool {
-        let owner = vm.placement.as_ref().map(|placement| placement.value.host);
-        let is_alive = owner.is_some_and(|owner| host(self.view, self.heartbeat_ages, owner).state == HostState::Alive);
-        let grace_ms = if operation.has_action(OperationKind::is_host_command) && is_alive {
-            GRACE_MS
-        } else {
-            0
-        };
+        let host_ends_it = operation.has_action(OperationKind::is_host_command) && self.is_host_alive(vm);
+        let grace_ms = if host_ends_it { GRACE_MS } else { 0 };
         self.now_ms >= operation.deadline_ms.saturating_add(grace_ms)
     }
 

@@ -18,7 +18,7 @@ use crate::vms::visible::is_fenced;
 impl ControlPlanner<'_> {
     /// Starts at most one, so that the next plan accounts for its destination.
     pub(super) fn begin_migration(&mut self) {
-        let planner = MigrationPlanner::new(self.view, self.heartbeat_ages, &self.scheduler, &self.loads);
+        let planner = MigrationPlanner::new(&self.scheduler, &self.loads);
         let mut hosts = self.view.hosts.iter();
         let drains = hosts.find_map(|(id, host)| self.drain(&planner, *id, host));
         let action = drains.or_else(|| self.balance(&planner));
@@ -75,12 +75,9 @@ impl ControlPlanner<'_> {
         let (vm, to) = (planned.record.id(), planned.destination());
         let text = format!("migrating to {}: {why}", self.view.host_name(to));
         let mut decision = self.decision(kind, vm, None, text);
-        decision.evidence = self
-            .view
-            .vms
-            .get(&vm)
-            .map(|vm| self.vm_evidence(vm))
-            .unwrap_or_default();
+        if let Some(vm) = self.view.vms.get(&vm) {
+            decision.evidence = self.vm_evidence(vm);
+        }
         ControlAction {
             kind,
             vm: Some(vm),
@@ -128,10 +125,7 @@ impl ControlPlanner<'_> {
 
     /// The outcome of a committed migration whose destination cannot resume the guest.
     pub(super) fn migration_outcome(&self, vm: &VmView) -> Option<(OperationState, String)> {
-        let has_host = vm
-            .placement
-            .as_ref()
-            .is_some_and(|at| !is_fenced(self.view, at.value.host));
+        let has_host = vm.host().is_some_and(|host| !is_fenced(self.view, host));
         if vm.migration.is_some() || vm.is_arriving() && has_host {
             return None;
         }

@@ -138,12 +138,10 @@ struct ControlPlanner<'a> {
 impl<'a> ControlPlanner<'a> {
     fn new(view: &'a ClusterView, heartbeat_ages: &'a HeartbeatAges, now_ms: u64) -> Self {
         let mut open_operations = BTreeMap::<VmId, Vec<&Stored<Operation>>>::new();
-        for operation in view
-            .operations
-            .values()
-            .filter(|operation| !operation.value.is_finished())
-        {
-            if let Some((vm, _)) = operation.value.lifecycle() {
+        for operation in view.operations.values() {
+            if let Some((vm, _)) = operation.value.lifecycle()
+                && !operation.value.is_finished()
+            {
                 open_operations.entry(vm).or_default().push(operation);
             }
         }

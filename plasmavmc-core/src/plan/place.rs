@@ -30,15 +30,6 @@ pub(super) struct HostChoice {
     evidence: Vec<String>,
 }
 
-/// A VM that is about to be placed on a host, for the first time or again.
-pub(super) struct HostAssignment<'a> {
-    pub kind: ControlKind,
-    pub vm: &'a VmView,
-    pub record: &'a Stored<VmRecord>,
-    pub choice: HostChoice,
-    pub text: String,
-}
-
 impl<'a> ControlPlanner<'a> {
     pub(super) fn place_all(&mut self) {
         let mut left = MAX_PLACED;
@@ -56,16 +47,7 @@ impl<'a> ControlPlanner<'a> {
             match self.find_host(id, |_| true) {
                 HostSearch::Found(choice) => {
                     let text = format!("placed on {}", choice.name);
-                    let placement = Placement::first_in(self.view.settings().recovery.generation, choice.host);
-                    let kind = ControlKind::Place;
-                    let assignment = HostAssignment {
-                        kind,
-                        vm,
-                        record,
-                        choice,
-                        text,
-                    };
-                    left -= usize::from(self.assign(assignment, placement, |change| change));
+                    left -= usize::from(self.assign(ControlKind::Place, vm, record, choice, text, Transaction::new()));
                 }
                 HostSearch::NotYet => {}
                 HostSearch::Unschedulable { reason, evidence } => self.record_waiting(id, vm, reason, evidence),
@@ -116,21 +98,22 @@ impl<'a> ControlPlanner<'a> {
     /// Places a VM on the chosen host; `also` adds further preconditions. Returns whether the VM was placed.
     pub(super) fn assign(
         &mut self,
-        assignment: HostAssignment<'_>,
-        placement: Option<Placement>,
-        also: impl FnOnce(Transaction) -> Transaction,
+        kind: ControlKind,
+        vm: &VmView,
+        record: &Stored<VmRecord>,
+        choice: HostChoice,
+        text: String,
+        also: Transaction,
     ) -> bool {
-        let HostAssignment {
-            kind,
-            vm,
-            record,
-            choice,
-            text,
-        } = assignment;
+        let generation = self.view.settings().recovery.generation;
+        let placement = match &vm.placement {
+            Some(from) => from.value.next_in(generation, choice.host),
+            None => Placement::first_in(generation, choice.host),
+        };
         // The incarnations are used up, which happens in no real cluster.
         let Some(placement) = placement else { return false };
         let id = record.value.id();
-        let change = also(self.placement_transaction(vm, record, placement, &text));
+        let change = self.placement_transaction(id, vm, placement, &text).and(also);
         let change = match ReplicaSet::of(self.view, id) {
             Some(replicas) => leader::promote(&replicas, choice.host, change),
             None => Some(change),
@@ -138,8 +121,7 @@ impl<'a> ControlPlanner<'a> {
         let Some(change) = change else { return false };
         let mut decision = self.decision(kind, id, Some(choice.host), text);
         decision.evidence = self.vm_evidence(vm);
-        let left = vm.placement.as_ref().map(|from| from.value.host);
-        for host in left.into_iter().chain([choice.host]) {
+        for host in vm.host().into_iter().chain([choice.host]) {
             decision.evidence.push(self.host_evidence(host));
         }
         decision.evidence.extend(choice.evidence);
@@ -150,26 +132,16 @@ impl<'a> ControlPlanner<'a> {
 
     /// The transaction that places a VM. It fails if anything about the VM has changed, or if the host may no longer
     /// write.
-    fn placement_transaction(
-        &mut self,
-        vm: &VmView,
-        record: &Stored<VmRecord>,
-        placement: Placement,
-        step: &str,
-    ) -> Transaction {
-        let (id, host) = (record.value.id(), placement.host);
-        let mut change = Transaction::new()
-            .expect(Key::VmRecord(id), record.revision)
-            .expect_seen(Key::Placement(id), vm.placement.as_ref())
-            .expect_seen(Key::Status(id), vm.status.as_ref());
+    fn placement_transaction(&mut self, id: VmId, vm: &VmView, placement: Placement, step: &str) -> Transaction {
+        let host = placement.host;
+        let mut change = Transaction::new().expect_vm(id, vm);
         if let Some(host_view) = self.view.hosts.get(&host) {
             change = change
                 .expect_seen(Key::HostRecord(host), host_view.record.as_ref())
                 .expect_seen(Key::Session(host), host_view.session.as_ref());
         }
         for operation in self.start_operations(id) {
-            let state = operation.value.state.clone();
-            change = change.replace_operation(operation, operation.value.with_state(state, step, self.now_ms));
+            change = change.advance(operation, operation.value.state.clone(), step, self.now_ms);
             self.touched.insert(operation.value.id);
         }
         change.put(Entry::Placement(id, placement))

@@ -13,9 +13,8 @@ use crate::vms::visible::{is_confirmed_stopped, is_host_removed};
 impl<'a> ControlPlanner<'a> {
     pub(super) fn purge_deleted(&mut self) {
         let can_purge = |vm: &VmView| {
-            let is_deleted = vm.record.as_ref().is_some_and(|record| record.value.is_deleted());
             let is_gone = (is_terminated(vm) && !has_volumes(vm)) || is_host_removed(self.view, vm);
-            is_deleted && is_gone && !has_replicas(self.view, vm)
+            vm.is_deleted() && is_gone && !has_replicas(self.view, vm)
         };
         let purgeable: Vec<_> = self.view.vms.iter().filter(|(_, vm)| can_purge(vm)).collect();
         for (id, vm) in purgeable {
@@ -65,11 +64,7 @@ pub(super) fn is_terminated(vm: &VmView) -> bool {
 /// Whether the VM's host still has to remove volumes of it.
 fn has_volumes(vm: &VmView) -> bool {
     let deletes_disks = vm.record.as_ref().is_some_and(|record| record.value.deletes_disks());
-    deletes_disks
-        && vm
-            .status
-            .as_ref()
-            .is_some_and(|status| !status.value.volumes.is_empty())
+    deletes_disks && vm.has_volumes()
 }
 
 /// Whether an online host still has to remove its replica. The files on other hosts remain, and are listed as volumes

@@ -14,7 +14,20 @@ use crate::vms::visible::is_unconfirmed;
 impl ControlPlanner<'_> {
     /// Why a VM must not be moved or started, if that is so.
     pub(super) fn recovery_hold_reason(&self, vm: &VmView, record: &VmRecord) -> Option<String> {
-        recovery_hold_reason(self.view, vm, record)
+        let view = self.view;
+        let host = match &vm.placement {
+            Some(placement) => Some(placement.value.host).filter(|host| is_unconfirmed(view, *host)),
+            // The lost members may have decided already where it runs.
+            None if record.created_at_ms() < view.settings().recovery.at_ms => {
+                view.hosts.keys().copied().find(|host| is_unconfirmed(view, *host))
+            }
+            None => None,
+        }?;
+        let name = view.host_name(host);
+        Some(format!(
+            "host {name} was missing during cluster recovery and might still be running the VM: power \
+             the host off, then remove it from the cluster as dead"
+        ))
     }
 
     /// Whether a VM is on hold after a cluster recovery. If so, records the reason.
@@ -27,20 +40,4 @@ impl ControlPlanner<'_> {
         }
         true
     }
-}
-
-fn recovery_hold_reason(view: &ClusterView, vm: &VmView, record: &VmRecord) -> Option<String> {
-    let host = match &vm.placement {
-        Some(placement) => Some(placement.value.host).filter(|host| is_unconfirmed(view, *host)),
-        // The lost members may have decided already where it runs.
-        None if record.created_at_ms() < view.settings().recovery.at_ms => {
-            view.hosts.keys().copied().find(|host| is_unconfirmed(view, *host))
-        }
-        None => None,
-    }?;
-    let name = view.host_name(host);
-    Some(format!(
-        "host {name} was missing during cluster recovery and might still be running the VM: power \
-         the host off, then remove it from the cluster as dead"
-    ))
 }

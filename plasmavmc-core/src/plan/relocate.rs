@@ -14,12 +14,14 @@ use plasmavmc_types::{
 };
 
 use super::finish::is_current_generation;
-use super::place::{HostAssignment, HostChoice, HostSearch};
+use super::place::{HostChoice, HostSearch};
 use super::{ControlKind, ControlPlanner, should_run};
 use crate::stored::Key;
+use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::boot;
-use crate::vms::conditions::{NO_DISKS, WAITING, has};
+use crate::vms::conditions::{NO_DISKS, WAITING, has, text_of};
+use crate::vms::ready::host_facts;
 use crate::vms::visible::{HostState, host, is_confirmed_stopped, is_host_removed};
 
 /// How many VMs one plan may move.
@@ -101,18 +103,14 @@ impl ControlPlanner<'_> {
             },
             _ => return None,
         };
-        let host = self.view.host_name(vm.placement.as_ref()?.value.host);
+        let host = self.view.host_name(vm.host()?);
         (is_current_generation(status, record) && !self.has_running_command(id))
             .then(|| format!("failed on {host}: {reason}"))
     }
 
     /// The network that a waiting VM needs and its host does not have.
     fn missing_network(&self, vm: &VmView, status: &VmStatus, record: &VmRecord) -> Option<String> {
-        let host = self.view.hosts.get(&vm.placement.as_ref()?.value.host)?;
-        let (name, facts) = (
-            host.record.as_ref()?.value.name(),
-            &host.heartbeat.as_ref()?.value.facts,
-        );
+        let (name, facts) = host_facts(self.view, vm.host()?)?;
         let mut networks = record.spec().nics.iter().map(|nic| &nic.network);
         let missing = networks.find(|network| !self.view.has_network(name, facts, network))?;
         has(status, WAITING).then(|| format!("the host has no {missing}"))
@@ -148,11 +146,8 @@ impl ControlPlanner<'_> {
     fn evacuate(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, starts: bool, why: &str) -> bool {
         match self.find_host(id, |_| true) {
             HostSearch::Found(choice) => return self.relocate(ControlKind::Relocate, vm, record, choice, why),
-            HostSearch::Unschedulable {
-                reason: nowhere,
-                evidence,
-            } if starts => {
-                self.record_waiting(id, vm, format!("{why}; {nowhere}"), evidence);
+            HostSearch::Unschedulable { reason, evidence } if starts => {
+                self.record_waiting(id, vm, format!("{why}; {reason}"), evidence);
             }
             HostSearch::NotYet | HostSearch::Unschedulable { .. } => {}
         }
@@ -167,33 +162,20 @@ impl ControlPlanner<'_> {
         choice: HostChoice,
         why: &str,
     ) -> bool {
-        let Some(from) = &vm.placement else { return false };
-        let placement = from
-            .value
-            .next_in(self.view.settings().recovery.generation, choice.host);
+        let Some(from) = vm.host() else { return false };
         let text = format!("moved to {} while not running: {why}", choice.name);
-        let is_lost = is_host_removed(self.view, vm);
-        let left = from.value.host;
-        let assignment = HostAssignment {
-            kind,
-            vm,
-            record,
-            choice,
-            text,
+        let also = match is_host_removed(self.view, vm) {
+            true => Transaction::new().expect_absent(Key::HostRecord(from)),
+            false => Transaction::new(),
         };
-        self.assign(assignment, placement, |change| match is_lost {
-            true => change.expect(Key::HostRecord(left), 0),
-            false => change,
-        })
+        self.assign(kind, vm, record, choice, text, also)
     }
 }
 
 /// The message of a host that does not find the VM's volumes. Nothing of the VM runs then until the host claims it
 /// again.
 fn missing_disks_message(status: &VmStatus) -> Option<&str> {
-    let mut conditions = status.conditions.iter();
-    let found = conditions.find(|condition| condition.name.as_str() == NO_DISKS)?;
-    Some(&found.text)
+    text_of(status, NO_DISKS)
 }
 
 fn stopped_state(vm: &VmView) -> Option<&ObservedState> {

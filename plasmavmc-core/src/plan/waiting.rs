@@ -42,9 +42,7 @@ impl ControlPlanner<'_> {
             .expect_seen(Key::VmRecord(id), vm.record.as_ref())
             .expect_seen(Key::Placement(id), vm.placement.as_ref());
         for operation in due {
-            let state = operation.value.state.clone();
-            let updated = operation.value.with_state(state, text.as_str(), self.now_ms);
-            change = change.replace_operation(operation, updated);
+            change = change.advance(operation, operation.value.state.clone(), &text, self.now_ms);
             self.touched.insert(operation.value.id);
         }
         if decides {

@@ -58,13 +58,8 @@ pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     };
     let machine = placed.live_machine().filter(|machine| !ignores_commands(machine))?;
     let status = &placed.status()?.value;
-    let is_ended = placed
-        .context
-        .local
-        .outcome
-        .as_ref()
-        .is_some_and(|outcome| outcome.operation == operation.value.id);
-    if is_ended {
+    let outcome = placed.context.local.outcome.as_ref();
+    if outcome.is_some_and(|outcome| outcome.operation == operation.value.id) {
         return None;
     }
     let command = match operation.value.action()? {
@@ -131,11 +126,8 @@ fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
         }
         _ if kind == OperationKind::Resume && disk_space::shortage(placed).is_some() => {
             let message = format!("{}: free up space first", disk_space::shortage(placed)?);
-            Some(fail(
-                placed,
-                operation,
-                Code::FailedPrecondition.error("NO_ROOM", message),
-            ))
+            let error = Code::FailedPrecondition.error("NO_ROOM", message);
+            Some(fail(placed, operation, error))
         }
         // It will be thawed or killed soon.
         _ if state == VmState::Frozen && !kind.is_forced() => None,
@@ -256,11 +248,8 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
         }
         _ => return None,
     };
-    Some(fail(
-        placed,
-        operation,
-        Code::FailedPrecondition.error("VM_FAILED", reason),
-    ))
+    let error = Code::FailedPrecondition.error("VM_FAILED", reason);
+    Some(fail(placed, operation, error))
 }
 
 fn wait_for_agent(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
@@ -274,10 +263,7 @@ fn wait_for_agent(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Optio
     if operation.value.step == step {
         return None;
     }
-    let updated = operation
-        .value
-        .with_state(OperationState::Running, step, placed.now_ms());
-    let change = placed.transaction().replace_operation(operation, updated);
+    let change = placed.advance(operation, OperationState::Running, step);
     Some(placed.write(WriteKind::Report, change))
 }
 
@@ -290,10 +276,7 @@ fn stop(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleComman
             passed: None,
         };
     }
-    let next = operation
-        .value
-        .with_state(OperationState::Running, "the guest is powering off", placed.now_ms());
-    let change = placed.transaction().replace_operation(operation, next);
+    let change = placed.advance(operation, OperationState::Running, "the guest is powering off");
     let passed = placed.with_power(change, DesiredPower::Off);
     LifecycleCommand::Stop {
         agent_check: AgentCheck::Pending,
@@ -310,17 +293,10 @@ fn stop_to_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
             passed: None,
         });
     }
-    let next = operation
-        .value
-        .with_state(OperationState::Running, "the guest is powering off", placed.now_ms());
-    let marked = placed.edit_status(|fields| {
-        conditions::set(
-            &mut fields.conditions,
-            conditions::POWERING_OFF,
-            "the guest is powering off",
-        )
-    })?;
-    let change = placed.transaction().replace_operation(operation, next);
+    let step = "the guest is powering off";
+    let marked =
+        placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::POWERING_OFF, step))?;
+    let change = placed.advance(operation, OperationState::Running, step);
     Some(LifecycleCommand::Stop {
         agent_check: AgentCheck::Pending,
         passed: Some(Box::new(placed.put_status(change, marked))),
@@ -328,8 +304,7 @@ fn stop_to_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
 }
 
 fn finish(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> HostAction {
-    let ended = operation.value.with_state(OperationState::Done, step, placed.now_ms());
-    let mut change = placed.transaction().replace_operation(operation, ended);
+    let mut change = placed.advance(operation, OperationState::Done, step);
     if matches!(operation.value.action(), Some(OperationKind::Stop { .. })) {
         change = placed.with_power(change, DesiredPower::Off);
     }
@@ -344,8 +319,7 @@ fn finish(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> H
 /// A failed command changes nothing: if the VM still runs, its desired power is set back to on.
 fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationError) -> HostAction {
     let state = OperationState::Failed(error);
-    let ended = operation.value.with_state(state, "failed", placed.now_ms());
-    let mut change = placed.transaction().replace_operation(operation, ended);
+    let mut change = placed.advance(operation, state, "failed");
     let is_stop = operation.value.action() == Some(OperationKind::Stop { force: false });
     if is_stop && placed.live_machine().is_some() {
         change = placed.with_power(change, DesiredPower::On);

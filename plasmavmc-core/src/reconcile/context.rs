@@ -1,7 +1,8 @@
 //! One VM on this host, with the queries that the rules are written in.
 
 use plasmavmc_types::{
-    DesiredPower, Generation, Operation, OperationKind, Placement, VmId, VmRecord, VmState, VmStatus, VmStatusFields,
+    DesiredPower, Generation, Operation, OperationKind, OperationState, Placement, VmId, VmRecord, VmState, VmStatus,
+    VmStatusFields,
 };
 
 use super::input::{HostSnapshot, HostVm, LocalVmState, MachinePhase, ObservedMachine, OwnSession};
@@ -68,19 +69,10 @@ impl<'a> VmContext<'a> {
     pub fn clean_up(&self) -> Option<HostAction> {
         let machine = self.machine()?;
         let has_exited = self.live_machine().is_none();
-        let is_ours = self
-            .vm
-            .stored
-            .placement
-            .as_ref()
-            .is_some_and(|at| at.value.host == self.snapshot.host);
+        let stored = &self.vm.stored;
+        let is_ours = stored.host() == Some(self.snapshot.host);
         // Nothing can be written about a VM without a record.
-        let is_reported = match self
-            .vm
-            .stored
-            .current_status()
-            .filter(|_| self.vm.stored.record.is_some())
-        {
+        let is_reported = match stored.current_status().filter(|_| stored.record.is_some()) {
             Some(status) if status.value.attempt == machine.attempt => is_exit_recorded(&status.value),
             _ => true,
         };
@@ -212,9 +204,7 @@ impl<'a> PlacedVm<'a> {
             return change;
         }
         match record.with_power(power) {
-            Ok(next) => change
-                .expect(Key::VmRecord(self.context.id), self.record.revision)
-                .put(Entry::VmRecord(next.id(), next)),
+            Ok(next) => change.put_over(self.record.revision, next),
             // Fails only if the generations are used up.
             Err(_) => change,
         }
@@ -226,6 +216,15 @@ impl<'a> PlacedVm<'a> {
             kind,
             change,
         }))
+    }
+
+    pub fn report(&self, change: Transaction, status: VmStatus) -> HostAction {
+        self.write(WriteKind::Report, self.put_status(change, status))
+    }
+
+    /// A [`Self::transaction`] that gives an operation its next state and step.
+    pub fn advance(&self, operation: &Stored<Operation>, state: OperationState, step: &str) -> Transaction {
+        self.transaction().advance(operation, state, step, self.now_ms())
     }
 
     pub fn put_status(&self, change: Transaction, status: VmStatus) -> Transaction {

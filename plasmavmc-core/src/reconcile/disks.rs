@@ -22,7 +22,7 @@ pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return None;
     }
     let next = placed.edit_status(|fields| fields.volumes.clone_from(volumes))?;
-    Some(placed.write(WriteKind::Report, placed.put_status(placed.transaction(), next)))
+    Some(placed.report(placed.transaction(), next))
 }
 
 /// Reports in the delete operations of a VM why its volumes still exist.
@@ -43,11 +43,7 @@ pub(super) fn report_delete_failure(placed: &PlacedVm<'_>) -> Option<HostAction>
         .take(MAX_OPERATIONS_PER_TXN)
         .collect();
     let change = waiting.iter().fold(placed.transaction(), |change, operation| {
-        let state = operation.value.state.clone();
-        change.replace_operation(
-            operation,
-            operation.value.with_state(state, text.as_str(), placed.now_ms()),
-        )
+        change.advance(operation, operation.value.state.clone(), &text, placed.now_ms())
     });
     (!waiting.is_empty()).then(|| placed.write(WriteKind::Report, change))
 }

@@ -78,8 +78,7 @@ pub(super) fn record_crash(
                 fields.since_ms = now_ms;
                 conditions::set(&mut fields.conditions, conditions::CRASHED, text);
             })?;
-            let change = placed.put_status(placed.transaction(), next);
-            Some(placed.write(WriteKind::Report, change))
+            Some(placed.report(placed.transaction(), next))
         }
         RestartDecision::GiveUp { reason } => record_failure(placed, &format!("{reason}; {message}"), exit, crashes),
     }
@@ -99,8 +98,7 @@ pub(super) fn record_waiting(placed: &PlacedVm<'_>, why: &str, text: &str) -> Op
         fields.since_ms = now_ms;
         conditions::set(&mut fields.conditions, why, text);
     })?;
-    let change = placed.put_status(placed.transaction(), next);
-    Some(placed.write(WriteKind::Report, change))
+    Some(placed.report(placed.transaction(), next))
 }
 
 fn record_failure(
@@ -125,8 +123,7 @@ fn record_failure(
     let error = Code::FailedPrecondition.error("VM_FAILED", message);
     let state = OperationState::Failed(error);
     let change = finish_start_operations(placed, placed.transaction(), state, "the VM failed to start");
-    let change = placed.put_status(change, next);
-    Some(placed.write(WriteKind::Report, change))
+    Some(placed.report(change, next))
 }
 
 /// Ends the stop operations that wait for this.
@@ -134,10 +131,7 @@ fn finish_stops(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
     let is_stop = |operation: &&Stored<Operation>| matches!(operation.value.action(), Some(OperationKind::Stop { .. }));
     let stops = placed.operations().filter(is_stop).take(MAX_OPERATIONS_PER_TXN);
     stops.fold(change, |change, operation| {
-        let ended = operation
-            .value
-            .with_state(OperationState::Done, "stopped", placed.now_ms());
-        change.replace_operation(operation, ended)
+        change.advance(operation, OperationState::Done, "stopped", placed.now_ms())
     })
 }
 
@@ -150,10 +144,7 @@ fn record_restart_step(placed: &PlacedVm<'_>, change: Transaction) -> Transactio
         return change;
     };
     let step = "QEMU exited; starting the VM again";
-    let updated = operation
-        .value
-        .with_state(OperationState::Running, step, placed.now_ms());
-    change.replace_operation(operation, updated)
+    change.advance(operation, OperationState::Running, step, placed.now_ms())
 }
 
 /// Clears the fields that describe a process, because none is left.

@@ -19,15 +19,7 @@ pub(super) fn next_action(context: &VmContext<'_>) -> Option<HostAction> {
     if let Some(proof) = superseded_by(context, machine) {
         return Some(kill(KillReason::Superseded { proof }));
     }
-    let is_deleted = |context: &VmContext<'_>| {
-        context
-            .vm
-            .stored
-            .record
-            .as_ref()
-            .is_some_and(|record| record.value.is_deleted())
-    };
-    if is_deleted(context) {
+    if context.vm.stored.is_deleted() {
         return Some(kill(KillReason::Deleted));
     }
     let placed = context.placed_here()?;

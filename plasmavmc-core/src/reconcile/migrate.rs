@@ -59,13 +59,8 @@ pub(super) fn step(context: &VmContext<'_>) -> MigrationStep {
                 && matches!(machine.observed, MachinePhase::Running | MachinePhase::Paused(_)) =>
         {
             let (vm, attempt) = (context.id, machine.attempt);
-            Break(
-                context
-                    .local
-                    .activity
-                    .is_none()
-                    .then_some(HostAction::ResumeOnSource { vm, attempt }),
-            )
+            let is_idle = context.local.activity.is_none();
+            Break(is_idle.then_some(HostAction::ResumeOnSource { vm, attempt }))
         }
         _ => Continue(()),
     }
@@ -111,10 +106,7 @@ pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Tr
         return change;
     };
     let step = format!("running on {}", placed.context.snapshot.host_name);
-    change.replace_operation(
-        operation,
-        operation.value.with_state(OperationState::Done, step, placed.now_ms()),
-    )
+    change.advance(operation, OperationState::Done, &step, placed.now_ms())
 }
 
 impl<'a> MigrationContext<'a> {
@@ -134,13 +126,8 @@ impl<'a> MigrationContext<'a> {
     }
 
     fn abort(&self, why: &str) -> MigrationStep {
-        let change = abort(
-            self.context.id,
-            self.record,
-            self.operation,
-            why,
-            self.context.snapshot.now_ms,
-        );
+        let now_ms = self.context.snapshot.now_ms;
+        let change = abort(self.context.id, self.record, self.operation, why, now_ms);
         self.write(WriteKind::Migration, change)
     }
 
@@ -153,12 +140,8 @@ impl<'a> MigrationContext<'a> {
     }
 
     fn destination_step(&self) -> MigrationStep {
-        let (
-            VmContext {
-                snapshot, local, id, ..
-            },
-            migration,
-        ) = (self.context, &self.record.value);
+        let VmContext { snapshot, local, .. } = self.context;
+        let migration = &self.record.value;
         let attempt = migration.to.attempt;
         let failure = local.launch_failure.as_ref().filter(|it| it.attempt == attempt);
         if let Some(failure) = failure {
@@ -178,16 +161,11 @@ impl<'a> MigrationContext<'a> {
             if !is_free || !self.has_disks() || snapshot.session.is_none() {
                 return Continue(());
             }
-            let leased = self
-                .context
-                .vm
-                .lease_decision
-                .is_leased()
-                .then_some(migration.to.placement.incarnation);
+            let is_leased = self.context.vm.lease_decision.is_leased();
             return Break(Some(HostAction::ReceiveMigration {
-                vm: id,
+                vm: self.context.id,
                 attempt,
-                leased,
+                leased: is_leased.then_some(migration.to.placement.incarnation),
             }));
         };
         if machine.observed == MachinePhase::Frozen {
@@ -227,10 +205,7 @@ impl<'a> MigrationContext<'a> {
 
     fn with_step(&self, change: Transaction, step: String) -> Transaction {
         let Some(operation) = self.operation else { return change };
-        let next = operation
-            .value
-            .with_state(OperationState::Running, step, self.context.snapshot.now_ms);
-        change.replace_operation(operation, next)
+        change.advance(operation, OperationState::Running, &step, self.context.snapshot.now_ms)
     }
 
     fn source_step(&self, placed: &PlacedVm<'_>) -> MigrationStep {

@@ -74,13 +74,8 @@ fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
         ReplicaState::InSync => may_move,
         _ => placed.now_ms().abs_diff(copy.left_at_ms) < REPLICA_DETACH_GRACE_MS,
     };
-    let mut copies = placed
-        .context
-        .vm
-        .stored
-        .replicas
-        .iter()
-        .flat_map(|copies| &copies.value.replicas);
+    let replicas = &placed.context.vm.stored.replicas;
+    let mut copies = replicas.iter().flat_map(|copies| &copies.value.replicas);
     has_failed && copies.any(|(host, copy)| *host != placed.context.snapshot.host && leaves(copy))
 }
 
@@ -152,8 +147,7 @@ fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachi
         change = finish_start_operations(placed, change, OperationState::Done, step);
         change = migrate::finish_operation(placed, change);
     }
-    let change = placed.put_status(change, next);
-    Some(placed.write(WriteKind::Report, change))
+    Some(placed.report(change, next))
 }
 
 /// Whether the guest may still power off because of an abandoned restart or reboot. Its agent may keep responding for a
@@ -174,8 +168,7 @@ fn report_unadopted(placed: &PlacedVm<'_>, status: &VmStatus, why: &str) -> Opti
     if next == *status {
         return None;
     }
-    let change = placed.put_status(placed.transaction(), next);
-    Some(placed.write(WriteKind::Report, change))
+    Some(placed.report(placed.transaction(), next))
 }
 
 /// Ends the operations that wait for the VM to start.
@@ -185,15 +178,9 @@ pub(super) fn finish_start_operations(
     state: OperationState,
     step: &str,
 ) -> Transaction {
-    let starts = |operation: &&Stored<Operation>| {
-        matches!(
-            operation.value.action(),
-            Some(OperationKind::Create | OperationKind::Start)
-        )
-    };
+    let starts = |operation: &&Stored<Operation>| operation.value.has_action(OperationKind::starts_vm);
     let starts = placed.operations().filter(starts).take(MAX_OPERATIONS_PER_TXN);
     starts.fold(change, |change, operation| {
-        let ended = operation.value.with_state(state.clone(), step, placed.now_ms());
-        change.replace_operation(operation, ended)
+        change.advance(operation, state.clone(), step, placed.now_ms())
     })
 }

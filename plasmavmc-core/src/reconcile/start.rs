@@ -35,13 +35,7 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = placed.status().map(|status| &status.value);
     if !placed.should_run() {
         return match status {
-            None => claim(
-                placed,
-                InitialStatus {
-                    state: ObservedState::Stopped,
-                    ..InitialStatus::default()
-                },
-            ),
+            None => claim(placed, ClaimKind::Stopped),
             Some(_) => None,
         };
     }
@@ -49,16 +43,7 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return None;
     }
     let Some(status) = status else {
-        return claim_when_ready(placed, InitialStatus::default());
-    };
-    let after_crash = InitialStatus {
-        crashes_at_ms: status.crashes_at_ms.clone(),
-        last_exit: status.last_exit,
-        ..InitialStatus::default()
-    };
-    let fresh = InitialStatus {
-        last_exit: status.last_exit,
-        ..InitialStatus::default()
+        return claim_when_ready(placed, ClaimKind::Fresh);
     };
     let shortage = disk_space::shortage(placed);
     match &status.state {
@@ -71,23 +56,21 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
             {
                 Some(retry(placed, placed.now_ms() + RECHECK_INTERVAL_MS))
             }
-            Some(_) => claim_after_backoff(placed, status, after_crash),
+            Some(_) => claim_after_backoff(placed, status, ClaimKind::AfterCrash),
             // If this process made the claim, the VM will be launched. If an earlier process did, the VM was never
             // launched.
             None if local.claimed_attempt == Some(status.attempt) => {
                 exits::record_waiting(placed, conditions::WAITING, &disk_space::waiting_message(shortage?))
             }
-            None => claim(placed, after_crash),
+            None => claim(placed, ClaimKind::AfterCrash),
         },
         ObservedState::Stopped if placed.context.snapshot.allows_starts || placed.active_restart().is_some() => {
-            claim_when_ready(placed, fresh)
+            claim_when_ready(placed, ClaimKind::Fresh)
         }
-        ObservedState::Failed { .. } if status.generation < placed.generation().get() => {
-            if placed.context.snapshot.allows_starts {
-                claim_when_ready(placed, fresh)
-            } else {
-                None
-            }
+        ObservedState::Failed { .. }
+            if placed.context.snapshot.allows_starts && status.generation < placed.generation().get() =>
+        {
+            claim_when_ready(placed, ClaimKind::Fresh)
         }
         _ => None,
     }
@@ -137,63 +120,58 @@ pub(super) fn act(placed: &PlacedVm<'_>) -> Option<HostAction> {
 }
 
 /// If this host saw the crash, the VM's dependencies were met. If the host itself had failed, they may no longer be.
-fn claim_after_backoff(placed: &PlacedVm<'_>, status: &VmStatus, initial: InitialStatus) -> Option<HostAction> {
+fn claim_after_backoff(placed: &PlacedVm<'_>, status: &VmStatus, kind: ClaimKind) -> Option<HostAction> {
     if status.last_exit == Some(QemuExit::Unseen) {
-        claim_when_ready(placed, initial)
+        claim_when_ready(placed, kind)
     } else {
-        claim(placed, initial)
+        claim(placed, kind)
     }
 }
 
 /// Claims the VM once its dependencies are met.
-fn claim_when_ready(placed: &PlacedVm<'_>, initial: InitialStatus) -> Option<HostAction> {
+fn claim_when_ready(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
     if placed.context.vm.waits_for.is_some() {
         return Some(retry(placed, placed.now_ms() + RECHECK_INTERVAL_MS));
     }
-    claim(placed, initial)
+    claim(placed, kind)
 }
 
 /// What a new attempt keeps from earlier ones.
-#[derive(Debug, Clone)]
-struct InitialStatus {
-    state: ObservedState,
-    crashes_at_ms: Vec<u64>,
-    last_exit: Option<QemuExit>,
+#[derive(Debug, Clone, Copy)]
+enum ClaimKind {
+    /// Nothing: the VM has no status for this placement, and stays off.
+    Stopped,
+    /// The last exit.
+    Fresh,
+    /// The last exit and the crashes.
+    AfterCrash,
 }
 
-impl Default for InitialStatus {
-    fn default() -> Self {
-        Self {
-            state: ObservedState::Starting,
-            crashes_at_ms: Vec::new(),
-            last_exit: None,
-        }
-    }
-}
-
-fn claim(placed: &PlacedVm<'_>, initial: InitialStatus) -> Option<HostAction> {
+fn claim(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
     let attempt: AttemptId = placed.context.local.new_attempt;
+    let earlier = placed.status().map(|status| &status.value);
+    let on_any_host = placed.context.vm.stored.status.as_ref();
     let mut fields = VmStatusFields {
         incarnation: placed.placement.value.incarnation,
         leased: is_leased(placed),
         attempt,
-        state: initial.state,
+        state: match kind {
+            ClaimKind::Stopped => ObservedState::Stopped,
+            ClaimKind::Fresh | ClaimKind::AfterCrash => ObservedState::Starting,
+        },
         process: None,
         qemu: None,
         agent: AgentHealth::NotAsked,
-        last_exit: initial.last_exit,
+        last_exit: earlier.and_then(|earlier| earlier.last_exit),
         conditions: Vec::new(),
-        crashes_at_ms: initial.crashes_at_ms,
+        crashes_at_ms: match (kind, earlier) {
+            (ClaimKind::AfterCrash, Some(earlier)) => earlier.crashes_at_ms.clone(),
+            _ => Vec::new(),
+        },
         generation: placed.generation().get(),
         since_ms: placed.now_ms(),
         // Includes those that another host has created.
-        volumes: placed
-            .context
-            .vm
-            .stored
-            .status
-            .as_ref()
-            .map_or_else(BTreeSet::new, |status| status.value.volumes.clone()),
+        volumes: on_any_host.map_or_else(BTreeSet::new, |status| status.value.volumes.clone()),
         guest: ReportedGuestInfo::default(),
         ready_since_ms: None,
         memory_mb: Some(placed.record.value.spec().memory_mb),

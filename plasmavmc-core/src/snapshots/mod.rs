@@ -140,9 +140,7 @@ pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
 
 /// Whether this is the first online host, which does the work that any single host could do.
 pub fn is_first_host(view: &ClusterView, host: HostId) -> bool {
-    let mut hosts = view.hosts.iter();
-    let first = hosts.find(|(_, host)| host.session.as_ref().is_some_and(|session| session.value.is_open()));
-    first.is_some_and(|(first, _)| *first == host)
+    view.hosts.keys().find(|host| view.open_epoch(**host).is_some()) == Some(&host)
 }
 
 /// The VMs that this host must restart, each with the job that stopped it and then died.
@@ -275,10 +273,7 @@ impl<'a> VmDisks<'a> {
                 other.task.verb(),
                 other.id
             );
-            return Err(Rejection {
-                operation: Some(other.id),
-                ..rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
-            });
+            return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id));
         }
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
         if let Some(disk) = raw {
@@ -386,15 +381,7 @@ pub fn report(
 /// The snapshot problems to alert on, by subject.
 pub fn problems(view: &ClusterView) -> BySubject<Problem> {
     let mut found = BySubject::new();
-    let mut add = |subject, text| {
-        drop(found.insert(
-            subject,
-            Problem {
-                text,
-                delay_ms: LONG_DELAY_MS,
-            },
-        ))
-    };
+    let mut add = |subject, text| found.insert(subject, Problem::after(LONG_DELAY_MS, text));
     for record in view.vm_records().filter(|record| !record.is_deleted()) {
         let (vm, name, points) = (record.id(), &record.spec().name, restore_points(view, record.id()));
         let has_disks = |host: HostId| {

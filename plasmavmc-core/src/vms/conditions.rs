@@ -32,11 +32,13 @@ pub const NOT_ADOPTED: &str = "left-alone";
 
 const MAX_TEXT_BYTES: usize = 1024;
 
+pub(crate) fn text_of<'a>(status: &'a VmStatus, name: &str) -> Option<&'a str> {
+    let found = status.conditions.iter().find(|it| it.name.as_str() == name)?;
+    Some(&found.text)
+}
+
 pub(crate) fn has(status: &VmStatus, name: &str) -> bool {
-    status
-        .conditions
-        .iter()
-        .any(|condition| condition.name.as_str() == name)
+    text_of(status, name).is_some()
 }
 
 /// Whether the attempt failed for a temporary reason.
@@ -46,11 +48,7 @@ pub(crate) fn is_waiting(status: &VmStatus) -> bool {
 
 /// The reason shown for a VM that is paused for lack of disk space and resumes by itself.
 pub fn no_space_reason(status: &VmStatus) -> Option<&str> {
-    let found = status
-        .conditions
-        .iter()
-        .find(|condition| condition.name.as_str() == NO_SPACE)?;
-    Some(&found.text)
+    text_of(status, NO_SPACE)
 }
 
 /// Whether the condition belongs to a restart or reboot in progress.

@@ -62,11 +62,8 @@ impl SpecDiff {
             .filter(|disk| named(&desired.disks, &disk.name).is_none())
         {
             let stays = boots_from(disk) || shares_location(&desired.disks, disk);
-            self.add(
-                stays,
-                DeviceChange::RemoveDisk(disk.name.clone()),
-                ("disks", &disk.name),
-            );
+            let change = DeviceChange::RemoveDisk(disk.name.clone());
+            self.add(stays, change, ("disks", &disk.name));
         }
         let has_scsi = running.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
         for disk in &desired.disks {
@@ -118,19 +115,13 @@ impl SpecDiff {
                         ..current
                     };
                     let needs_restart = limited != *nic;
-                    self.add(
-                        needs_restart,
-                        DeviceChange::LimitNic(nic.name.clone()),
-                        ("nics", &nic.name),
-                    );
+                    let change = DeviceChange::LimitNic(nic.name.clone());
+                    self.add(needs_restart, change, ("nics", &nic.name));
                 }
                 None => {
                     let needs_restart = nic.model != NicModel::Virtio;
-                    self.add(
-                        needs_restart,
-                        DeviceChange::AddNic(nic.name.clone()),
-                        ("nics", &nic.name),
-                    );
+                    let change = DeviceChange::AddNic(nic.name.clone());
+                    self.add(needs_restart, change, ("nics", &nic.name));
                 }
             }
         }

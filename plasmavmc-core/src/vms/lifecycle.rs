@@ -87,6 +87,12 @@ pub struct Rejection {
 
 impl Rejection {
     #[must_use]
+    pub(crate) fn blocked_by(mut self, operation: OperationId) -> Self {
+        self.operation = Some(operation);
+        self
+    }
+
+    #[must_use]
     pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
         self.details.push((key, value.to_string()));
         self
@@ -283,10 +289,7 @@ fn check_conflicts(
     let message = format!(
         "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, or force-stop the VM"
     );
-    Err(Rejection {
-        operation: Some(id),
-        ..rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
-    })
+    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(id))
 }
 
 pub fn rejection(code: Code, reason: &'static str, message: String) -> Rejection {

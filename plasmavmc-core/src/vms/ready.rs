@@ -33,12 +33,7 @@ pub enum GuestRouteError {
 
 pub fn route(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRoute, GuestRouteError> {
     let vm_view = view.vms.get(&vm).ok_or(GuestRouteError::NoReachableNic)?;
-    let spec = vm_view
-        .record
-        .as_ref()
-        .ok_or(GuestRouteError::NoReachableNic)?
-        .value
-        .spec();
+    let spec = view.vm_record(vm).ok_or(GuestRouteError::NoReachableNic)?.spec();
     if !accepts(spec, port) {
         return Err(GuestRouteError::PortNotAllowed);
     }
@@ -49,12 +44,7 @@ pub fn route(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRout
             bridge: None,
         });
     }
-    let host = vm_view
-        .placement
-        .as_ref()
-        .ok_or(GuestRouteError::NoReachableNic)?
-        .value
-        .host;
+    let host = vm_view.host().ok_or(GuestRouteError::NoReachableNic)?;
     let Some(bridge) = nics.iter().find_map(|nic| bridge_of(view, host, nic)) else {
         let shared = host_sharing_nic(view, host, vm).cloned();
         return Err(shared.map_or(GuestRouteError::NoReachableNic, GuestRouteError::SharedNic));
@@ -105,7 +95,7 @@ pub fn not_ready_reason(view: &ClusterView, vm: VmId, when: &ReadyCondition) -> 
 /// The name of this host, if a VM is connected directly to its network card. Then they do not reach each other.
 pub fn host_sharing_nic(view: &ClusterView, host: HostId, vm: VmId) -> Option<&HostName> {
     let (name, facts) = host_facts(view, host)?;
-    let mut nics = view.vms.get(&vm)?.record.as_ref()?.value.spec().nics.iter();
+    let mut nics = view.vm_record(vm)?.spec().nics.iter();
     let is_direct = nics.any(|nic| match &nic.network {
         NicNetwork::Named(network) => view.direct_uplink(name, facts, network).is_some(),
         NicNetwork::Bridge(_) | NicNetwork::User => false,
@@ -113,7 +103,7 @@ pub fn host_sharing_nic(view: &ClusterView, host: HostId, vm: VmId) -> Option<&H
     is_direct.then_some(name)
 }
 
-fn host_facts(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostInfo)> {
+pub(crate) fn host_facts(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostInfo)> {
     let host = view.hosts.get(&host)?;
     let (record, heartbeat) = (host.record.as_ref()?, host.heartbeat.as_ref()?);
     Some((record.value.name(), &heartbeat.value.facts))

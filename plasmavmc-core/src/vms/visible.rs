@@ -87,8 +87,9 @@ pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Visib
     let visible_host = self::host(view, heartbeat_ages, host);
     let (state, reason) = match current {
         Some(status) => (status.state.vm_state(), reported_reason(vm, status)),
+        // A VM that was placed and not claimed runs nowhere.
         None => (
-            unclaimed_state(vm),
+            unplaced_state(vm),
             format!("placed on {host_name}, waiting for the host"),
         ),
     };
@@ -112,9 +113,7 @@ pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Visib
 
 pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> VisibleHost {
     let host_view = view.hosts.get(&id);
-    let mode = host_view
-        .and_then(|host| host.record.as_ref())
-        .map_or(HostMode::Maintenance, |record| record.value.mode());
+    let mode = view.host_record(id).map_or(HostMode::Maintenance, |it| it.mode());
     let heartbeat_age_ms = heartbeat_ages.age_ms.get(&id).copied();
     let (state, reason) = match host_view {
         None => (HostState::Silent, "not in the cluster".to_owned()),
@@ -180,13 +179,8 @@ pub fn format_duration(ms: u64) -> String {
     }
 }
 
-fn is_desired_on(vm: &VmView) -> bool {
-    let record = vm.record.as_ref();
-    record.is_some_and(|record| record.value.power() == plasmavmc_types::DesiredPower::On)
-}
-
 fn unplaced_state(vm: &VmView) -> VmState {
-    if is_desired_on(vm) {
+    if vm.is_desired_on() {
         VmState::Pending
     } else {
         VmState::Stopped
@@ -207,21 +201,13 @@ pub fn is_confirmed_stopped(vm: &VmView) -> bool {
 
 /// Whether the VM's desired power is off, and it has no process left.
 pub fn is_off(vm: &VmView) -> bool {
-    let should_run = vm
-        .record
-        .as_ref()
-        .is_some_and(|record| record.value.power() == DesiredPower::On);
-    !should_run && (vm.current_status().is_none() || is_confirmed_stopped(vm))
+    !vm.is_desired_on() && (vm.current_status().is_none() || is_confirmed_stopped(vm))
 }
 
 /// Whether the VM's host was removed from the cluster. That happens only to a host without VMs, or to one that its
 /// operator has declared permanently off. In both cases nothing of this VM runs there.
 pub fn is_host_removed(view: &ClusterView, vm: &VmView) -> bool {
-    let Some(placement) = &vm.placement else {
-        return false;
-    };
-    let host = view.hosts.get(&placement.value.host);
-    host.is_none_or(|host| host.record.is_none())
+    vm.host().is_some_and(|host| view.host_record(host).is_none())
 }
 
 /// Whether the session of a host was fenced and the host has not opened the next one. A host that was removed does not
@@ -237,14 +223,9 @@ pub fn is_unconfirmed(view: &ClusterView, host: HostId) -> bool {
     session.is_some_and(|session| session.value.state == SessionState::Unconfirmed)
 }
 
-/// A VM that was placed and not claimed runs nowhere.
-fn unclaimed_state(vm: &VmView) -> VmState {
-    unplaced_state(vm)
-}
-
 /// Why a VM is not placed or not running yet, as the controller noted it.
 fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
-    if !is_desired_on(vm) {
+    if !vm.is_desired_on() {
         return "not started yet".to_owned();
     }
     if let Some(step) = starting_step(view, id) {

@@ -271,13 +271,11 @@ impl EnvironmentPlanner<'_> {
             _ => false,
         };
         if !differs_in_bridges {
-            return Err(AdmissionError::Field {
-                field: "name".to_owned(),
-                problem: format!(
-                    "is {name}, but this network already exists with different settings, and only its bridges can be \
+            let problem = format!(
+                "is {name}, but this network already exists with different settings, and only its bridges can be \
                      changed. Declare its current settings, or choose another name"
-                ),
-            });
+            );
+            return Err(AdmissionError::field("name", problem));
         }
         check_hosts_exist(&self.draft, &network, Some(&existing.value))?;
         self.require_admin(format!("change network {name}"))?;

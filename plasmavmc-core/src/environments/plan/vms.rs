@@ -117,8 +117,7 @@ impl EnvironmentPlanner<'_> {
 
     /// Deletes a VM from the draft, and adds the one that is created instead. No other VM gets its addresses.
     fn replace(&mut self, name: &VmName, old: VmId) -> Result<VmId, AdmissionError> {
-        let record = self.draft.vms.get(&old).and_then(|vm| vm.record.as_ref());
-        if let Some(tombstone) = record.map(|record| record.value.delete()) {
+        if let Some(tombstone) = self.draft.vm_record(old).map(|record| record.delete()) {
             self.draft.put(tombstone?.into(), 0);
         }
         let new = self.add_placeholder(name)?;
@@ -224,10 +223,7 @@ impl EnvironmentPlanner<'_> {
         let ordered = |needs: &[BTreeSet<usize>], what: &str, remedy: &str| {
             topological_order(needs).map_err(|cycle| {
                 let names: Vec<&str> = cycle.iter().map(|at| vms[*at].name.as_str()).collect();
-                AdmissionError::Field {
-                    field: "vms".to_owned(),
-                    problem: format!("{what} in a cycle: {}. {remedy}", names.join(" -> ")),
-                }
+                AdmissionError::field("vms", format!("{what} in a cycle: {}. {remedy}", names.join(" -> ")))
             })
         };
         let remedy = "Remove one of these references; an affinity or anti-affinity rule is only needed on \
@@ -300,13 +296,11 @@ impl EnvironmentPlanner<'_> {
             .as_ref()
             .map(|old| check_deletion_protection(old.before.value.spec()))
         {
-            return Err(AdmissionError::Field {
-                field: "name".to_owned(),
-                problem: format!(
-                    "is {}, which would have to be deleted and recreated: {reason}. {protected}",
-                    vm.name
-                ),
-            });
+            let problem = format!(
+                "is {}, which would have to be deleted and recreated: {reason}. {protected}",
+                vm.name
+            );
+            return Err(AdmissionError::field("name", problem));
         }
 
         // Admission is stricter for a new VM than for an existing one, so check before the old one is deleted.
@@ -324,16 +318,13 @@ impl EnvironmentPlanner<'_> {
             spec: Box::new(spec),
             replaces: replaces.map(Box::new),
         };
-        self.push(
-            "vm",
-            &vm.name,
-            ApplyChange {
-                step,
-                prerequisites,
-                reason,
-                required_option,
-            },
-        );
+        let change = ApplyChange {
+            step,
+            prerequisites,
+            reason,
+            required_option,
+        };
+        self.push("vm", &vm.name, change);
         let name = vm.name.clone();
         self.creates.insert(EnvironmentObject::Vm { id, name });
         Ok(())
@@ -448,16 +439,13 @@ impl EnvironmentPlanner<'_> {
             power: power_plan.power,
             pending_fields: power_plan.pending_fields,
         };
-        let at = self.push(
-            "vm",
-            &vm.name,
-            ApplyChange {
-                step,
-                prerequisites,
-                reason: power_plan.reason,
-                required_option: power_plan.required_option,
-            },
-        );
+        let change = ApplyChange {
+            step,
+            prerequisites,
+            reason: power_plan.reason,
+            required_option: power_plan.required_option,
+        };
+        let at = self.push("vm", &vm.name, change);
         if restarts {
             self.last_restart = Some(at);
         }
@@ -474,14 +462,12 @@ impl EnvironmentPlanner<'_> {
                 && !scope.contains(new)
                 && !self.admission.scope.is_limited()
             {
-                return Err(AdmissionError::Field {
-                    field: "name".to_owned(),
-                    problem: format!(
-                        "is {}, which belongs to user {name}. Choose another name, or declare its label {key}={value}. \
+                let problem = format!(
+                    "is {}, which belongs to user {name}. Choose another name, or declare its label {key}={value}. \
                          To take over this VM with its disks, remove that label from it first",
-                        old.name
-                    ),
-                });
+                    old.name
+                );
+                return Err(AdmissionError::field("name", problem));
             }
         }
         Ok(())

@@ -54,14 +54,8 @@ pub fn parse_inspection(output: &str) -> GuestInspection {
             "blocked" => inspection.blocked = Some(value.to_owned()),
             "packages" => inspection.has_package_manager = value != "none",
             "updates" => inspection.updates = value.parse().unwrap_or_default(),
-            "reboot" => {
-                let reported = if value == "needed" {
-                    RebootRequirement::Needed
-                } else {
-                    RebootRequirement::Expected
-                };
-                inspection.reboot = inspection.reboot.max(reported);
-            }
+            "reboot" if value == "needed" => inspection.reboot = RebootRequirement::Needed,
+            "reboot" => inspection.reboot = inspection.reboot.max(RebootRequirement::Expected),
             "room" => {
                 let space = value.split_once(' ');
                 inspection
@@ -69,13 +63,8 @@ pub fn parse_inspection(output: &str) -> GuestInspection {
                     .extend(space.and_then(|(mb, path)| Some((mb.parse().ok()?, path.to_owned()))));
             }
             "failed" if inspection.failed_units.len() < MAX_UNITS => {
-                inspection.failed_units.insert(
-                    value
-                        .chars()
-                        .filter(char::is_ascii_graphic)
-                        .take(MAX_UNIT_CHARS)
-                        .collect(),
-                );
+                let unit = value.chars().filter(char::is_ascii_graphic).take(MAX_UNIT_CHARS);
+                inspection.failed_units.insert(unit.collect());
             }
             _ => {}
         }
