@@ -26,11 +26,7 @@ pub use tls::{HostTls, certificate_host_id, pinned_client_config};
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot read or write {path}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     #[error("{path} is damaged ({reason}); copy it from another host of the cluster")]
     Damaged { path: PathBuf, reason: String },
     #[error("failed to create a certificate")]

@@ -268,20 +268,13 @@ pub fn pinned_client_config(authority: Fingerprint) -> Result<Arc<ClientConfig>,
 }
 
 fn client_config(servers: TrustedServers) -> Result<Arc<ClientConfig>, IdentityError> {
-    let own = match &servers {
-        TrustedServers::Pinned(_) => None,
-        TrustedServers::TrustState(trust) => Some(Arc::clone(trust)),
-    };
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ClusterServerVerifier {
-            servers,
-            provider: provider(),
-        }));
-    let mut config = match own {
-        Some(own) => config.with_client_cert_resolver(own),
-        None => config.with_no_client_auth(),
+        .with_custom_certificate_verifier(Arc::new(servers.clone()));
+    let mut config = match servers {
+        TrustedServers::TrustState(trust) => config.with_client_cert_resolver(trust),
+        TrustedServers::Pinned(_) => config.with_no_client_auth(),
     };
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = Resumption::disabled();
@@ -305,14 +298,7 @@ pub fn certificate_host_id(certificate: &CertificateDer<'_>) -> Option<HostId> {
 
 /// Accepts the servers of one cluster. Their names and addresses do not matter, because they may change; the authority
 /// signs certificates for hosts of the cluster only.
-#[derive(Debug)]
-struct ClusterServerVerifier {
-    servers: TrustedServers,
-    provider: Arc<CryptoProvider>,
-}
-
-/// Which servers to accept.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum TrustedServers {
     /// Those of the cluster with this fingerprint.
     Pinned(Fingerprint),
@@ -329,7 +315,7 @@ impl TrustedServers {
     }
 }
 
-impl ServerCertVerifier for ClusterServerVerifier {
+impl ServerCertVerifier for TrustedServers {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -338,13 +324,13 @@ impl ServerCertVerifier for ClusterServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let ours = self.servers.authorities();
+        let ours = self.authorities();
         let is_ours = |certificate: &&CertificateDer<'_>| ours.contains(&Fingerprint::of(certificate));
         let authority = intermediates.iter().find(is_ours);
         let authority = authority.ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
+        let algorithms = provider().signature_verification_algorithms.all;
         let certificate = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, algorithms)?;
         Ok(ServerCertVerified::assertion())
@@ -356,8 +342,8 @@ impl ServerCertVerifier for ClusterServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signature, &algorithms)
     }
 
     fn verify_tls13_signature(
@@ -366,12 +352,12 @@ impl ServerCertVerifier for ClusterServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, &algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -14,7 +14,7 @@ use plasmavmc_api::{LocalHost, Member};
 use plasmavmc_core::alerts::{AlertTracker, problems};
 use plasmavmc_core::view::Stored;
 use plasmavmc_proto::node::ListeningRequest;
-use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::clock::{millis, wall_ms};
 use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_store::{Alerts, Cache, Entry, Key, SingletonId, Transaction, commit, kv_key, peers};
 use plasmavmc_types::{Address, HostId};
@@ -90,11 +90,8 @@ impl Alerter {
     }
 
     async fn try_catch_up(&self) -> bool {
-        let answer = timeout(
-            RESPONSE_TIMEOUT,
-            self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable),
-        )
-        .await;
+        let read = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
+        let answer = timeout(RESPONSE_TIMEOUT, read).await;
         let Ok(Ok(answer)) = answer else { return false };
         self.cache
             .wait_for_revision(answer.revision, RESPONSE_TIMEOUT)
@@ -104,12 +101,8 @@ impl Alerter {
 
     async fn notify(&self, settings: &Alerts, firing: Vec<String>, resolved: Vec<String>) -> DeliveryResult {
         let host = self.cache.read(|view| view.host_name(self.host));
-        let delivered = deliver(
-            Arc::clone(&self.local),
-            settings,
-            AlertMessage { host, firing, resolved },
-        )
-        .await;
+        let message = AlertMessage { host, firing, resolved };
+        let delivered = deliver(Arc::clone(&self.local), settings, message).await;
         if !delivered.problem.is_empty() {
             tracing::warn!(problem = delivered.problem, "failed to deliver an alert");
         }
@@ -133,20 +126,16 @@ impl Alerter {
     }
 
     async fn run_leader_pass(&self, leader_state: &mut AlertLeaderState, settings: &Stored<Alerts>, began: Instant) {
-        let clocks = match leader_state
-            .clock_skews
-            .take()
-            .filter(|(at, _)| at.elapsed() < CLOCK_CHECK_INTERVAL)
-        {
-            Some(clocks) => clocks,
-            None => (Instant::now(), self.measure_clock_skews().await),
+        let clocks = match leader_state.clock_skews.take() {
+            Some((at, skews)) if at.elapsed() < CLOCK_CHECK_INTERVAL => (at, skews),
+            _ => (Instant::now(), self.measure_clock_skews().await),
         };
         let open = &settings.value.open;
         let found = self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
             problems(view, &heartbeat_ages, &clocks.1, open, wall_ms())
         });
         leader_state.clock_skews = Some(clocks);
-        let now_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now_ms = millis(began.elapsed());
         let Some(changes) = leader_state.pending.update(&found, open, now_ms) else {
             return;
         };

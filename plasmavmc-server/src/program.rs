@@ -12,6 +12,7 @@ use anyhow::Context;
 use plasmavmc_host::agent::instance::HostInstance;
 use plasmavmc_store::task;
 use plasmavmc_types::InstanceNonce;
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -59,12 +60,12 @@ pub fn main() -> ExitCode {
     }
 }
 
+fn start_runtime(builder: &mut Builder) -> anyhow::Result<Runtime> {
+    builder.enable_all().build().context("failed to start threads")
+}
+
 fn run(config: Config) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .thread_name("plasmavmc")
-        .enable_all()
-        .build()
-        .context("failed to start threads")?;
+    let runtime = start_runtime(Builder::new_multi_thread().thread_name("plasmavmc"))?;
     let outcome = runtime.block_on(async {
         let stop = CancellationToken::new();
         task::spawn(stop_on_signal(stop.clone())?);
@@ -75,20 +76,14 @@ fn run(config: Config) -> anyhow::Result<()> {
 }
 
 fn recover(config: &Config, flags: &RecoverFlags) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("failed to start threads")?;
+    let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     let outcome = runtime.block_on(crate::recover::recover(config, flags));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(outcome?)
 }
 
 fn end_vms(config: &Config) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("failed to start threads")?;
+    let runtime = start_runtime(&mut Builder::new_current_thread())?;
     match runtime.block_on(crate::kill_vms::kill_all(&config.directories.guard))? {
         0 => tracing::info!("no QEMU processes were running"),
         ended => tracing::warn!("killed {ended} VM(s) that had not powered off"),
@@ -98,10 +93,7 @@ fn end_vms(config: &Config) -> anyhow::Result<()> {
 
 /// Changes the network of this host.
 fn run_bridge_command(work: impl Future<Output = Result<(), BridgeError>>) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("failed to start threads")?;
+    let runtime = start_runtime(&mut Builder::new_current_thread())?;
     Ok(runtime.block_on(work)?)
 }
 

@@ -1,18 +1,20 @@
 //! Where a host can be reached.
 
+use core::net::{Ipv4Addr, SocketAddrV6};
 use std::fmt;
 use std::str::FromStr;
-
-use core::net::{Ipv4Addr, SocketAddrV6};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
+use crate::conversions::stored_as_text;
 
 /// `host:port`; the host is a name, an IPv4 address or an IPv6 address in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(String);
+
+stored_as_text!(Address);
 
 impl Address {
     pub fn as_str(&self) -> &str {
@@ -54,20 +56,6 @@ fn is_dns_name(host: &str) -> bool {
     };
     let last = host.rsplit('.').next().unwrap_or_default();
     host.len() <= 253 && host.split('.').all(is_label) && last.bytes().any(|byte| byte.is_ascii_alphabetic())
-}
-
-impl TryFrom<String> for Address {
-    type Error = ValidationError;
-
-    fn try_from(text: String) -> Result<Self, ValidationError> {
-        text.parse()
-    }
-}
-
-impl From<Address> for String {
-    fn from(address: Address) -> Self {
-        address.0
-    }
 }
 
 impl fmt::Display for Address {

@@ -1,12 +1,12 @@
 //! What the cluster stores of a host: its record, its session and its heartbeat.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use crate::address::Address;
+use crate::conversions::checked_fields;
 use crate::invalid::Validator;
 use crate::{
     BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, PoolId, PoolName, Timings,
@@ -326,26 +326,18 @@ impl HostInfo {
         checks.require_at_most("facts.warnings", self.warnings.len(), MAX_INFO_ENTRIES);
         let models = self.processor.as_ref().map_or(0, |it| it.models.len());
         checks.require_at_most("facts.processor.models", models, MAX_INFO_ENTRIES);
-        let mut require_short = |field: String, text: &str| {
-            let bytes = text.len();
-            checks.require(bytes <= MAX_INFO_TEXT_BYTES, field, || {
-                format!("has {bytes} bytes, at most {MAX_INFO_TEXT_BYTES} are allowed")
-            });
-        };
-        require_short("facts.accelerator".to_owned(), &self.accelerator);
-        require_short(
-            "facts.kvm_problem".to_owned(),
-            self.kvm_problem.as_deref().unwrap_or_default(),
-        );
-        require_short("facts.version".to_owned(), &self.version);
+        let mut require_short = |field: &str, text: &str| checks.require_short(field, text, MAX_INFO_TEXT_BYTES);
+        require_short("facts.accelerator", &self.accelerator);
+        require_short("facts.kvm_problem", self.kvm_problem.as_deref().unwrap_or_default());
+        require_short("facts.version", &self.version);
         for (index, file) in self.files.iter().enumerate() {
-            require_short(format!("facts.files[{index}]"), &file.to_string_lossy());
+            require_short(&format!("facts.files[{index}]"), &file.to_string_lossy());
         }
         for (pool, info) in &self.pool_places {
-            require_short(format!("facts.pool_places[{pool}]"), &info.directory.to_string_lossy());
+            require_short(&format!("facts.pool_places[{pool}]"), &info.directory.to_string_lossy());
         }
         for (index, warning) in self.warnings.iter().enumerate() {
-            require_short(format!("facts.warnings[{index}]"), warning);
+            require_short(&format!("facts.warnings[{index}]"), warning);
         }
     }
 }
@@ -374,6 +366,8 @@ pub struct HeartbeatFields {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "HeartbeatFields", into = "HeartbeatFields")]
 pub struct Heartbeat(HeartbeatFields);
+
+checked_fields!(Heartbeat(HeartbeatFields));
 
 impl Heartbeat {
     pub fn new(fields: HeartbeatFields) -> Result<Self, ValidationError> {
@@ -406,28 +400,6 @@ impl Heartbeat {
     /// Whether this heartbeat was sent under this session, and the session is still open.
     pub fn belongs_to(&self, session: &Session) -> bool {
         session.is_open() && self.epoch == session.epoch && self.instance == session.instance
-    }
-}
-
-impl Deref for Heartbeat {
-    type Target = HeartbeatFields;
-
-    fn deref(&self) -> &HeartbeatFields {
-        &self.0
-    }
-}
-
-impl TryFrom<HeartbeatFields> for Heartbeat {
-    type Error = ValidationError;
-
-    fn try_from(fields: HeartbeatFields) -> Result<Self, ValidationError> {
-        Self::new(fields)
-    }
-}
-
-impl From<Heartbeat> for HeartbeatFields {
-    fn from(heartbeat: Heartbeat) -> Self {
-        heartbeat.0
     }
 }
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::ValidationError;
+use crate::conversions::checked_newtype;
 
 macro_rules! uuid_id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
@@ -182,6 +183,8 @@ counter!(
 #[serde(try_from = "u32", into = "u32")]
 pub struct VmNumber(u32);
 
+checked_newtype!(VmNumber(u32), new);
+
 impl VmNumber {
     pub const MIN: u32 = 1;
     /// Nine digits: the most that users and other tools handle well.
@@ -198,20 +201,6 @@ impl VmNumber {
 
     pub const fn get(self) -> u32 {
         self.0
-    }
-}
-
-impl TryFrom<u32> for VmNumber {
-    type Error = ValidationError;
-
-    fn try_from(number: u32) -> Result<Self, ValidationError> {
-        Self::new(number)
-    }
-}
-
-impl From<VmNumber> for u32 {
-    fn from(number: VmNumber) -> Self {
-        number.0
     }
 }
 

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::conversions::stored_as_text;
 use crate::ids::OperationId;
 use crate::text::checked_text;
 use crate::{ShortName, UserName, ValidationError};
@@ -50,13 +51,8 @@ impl ImageName {
 
     /// The inverse of [`Self::temporary`].
     pub fn clone_item(&self) -> Option<OperationId> {
-        let item = OperationId::from_uuid(
-            self.as_str()
-                .strip_prefix(Self::TEMPORARY_PREFIX)?
-                .strip_prefix("op-")?
-                .parse()
-                .ok()?,
-        );
+        let id = self.as_str().strip_prefix(Self::TEMPORARY_PREFIX)?;
+        let item: OperationId = id.strip_prefix("op-")?.parse().ok()?;
         (Self::temporary(item) == *self).then_some(item)
     }
 
@@ -69,6 +65,8 @@ impl ImageName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageDigest([u8; 32]);
+
+stored_as_text!(ImageDigest);
 
 impl ImageDigest {
     pub const fn new(bytes: [u8; 32]) -> Self {
@@ -105,20 +103,6 @@ impl FromStr for ImageDigest {
             *byte = u8::from_str_radix(&text[index * 2..index * 2 + 2], 16).map_err(|_| malformed())?;
         }
         Ok(Self(bytes))
-    }
-}
-
-impl TryFrom<String> for ImageDigest {
-    type Error = ValidationError;
-
-    fn try_from(text: String) -> Result<Self, ValidationError> {
-        text.parse()
-    }
-}
-
-impl From<ImageDigest> for String {
-    fn from(digest: ImageDigest) -> Self {
-        digest.to_string()
     }
 }
 

@@ -134,6 +134,13 @@ impl Validator {
         });
     }
 
+    /// Requires a text to have at most `limit` bytes.
+    pub(crate) fn require_short(&mut self, field: impl Into<String>, text: &str, limit: usize) {
+        self.require(text.len() <= limit, field, || {
+            format!("has {} bytes, at most {limit} are allowed", text.len())
+        });
+    }
+
     /// Requires each value to occur at most once; reports the position of the repetition.
     pub fn require_unique<T: Ord + fmt::Display>(
         &mut self,
@@ -144,7 +151,7 @@ impl Validator {
         for (index, value) in values.into_iter().enumerate() {
             if let Some(first) = seen.get(&value) {
                 let earlier = field_of(*first);
-                self.require(false, field_of(index), || format!("duplicates {value} of {earlier}"));
+                self.reject(field_of(index), format!("duplicates {value} of {earlier}"));
             } else {
                 seen.insert(value, index);
             }

@@ -11,6 +11,7 @@
 mod access;
 mod address;
 mod backups;
+mod conversions;
 mod environments;
 mod guests;
 mod host;

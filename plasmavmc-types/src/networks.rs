@@ -8,6 +8,7 @@ use std::str::FromStr;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::conversions::stored_as_text;
 use crate::invalid::Validator;
 use crate::{BridgeName, HostName, ShortName, ValidationError, VlanId};
 
@@ -178,6 +179,8 @@ pub struct NetworkAddress {
     pub address: Ipv4Addr,
 }
 
+stored_as_text!(NetworkAddress);
+
 impl fmt::Display for NetworkAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.network, self.address)
@@ -194,20 +197,6 @@ impl FromStr for NetworkAddress {
             network: ShortName::new(network)?,
             address: address.parse().map_err(|_| malformed())?,
         })
-    }
-}
-
-impl TryFrom<String> for NetworkAddress {
-    type Error = ValidationError;
-
-    fn try_from(text: String) -> Result<Self, ValidationError> {
-        text.parse()
-    }
-}
-
-impl From<NetworkAddress> for String {
-    fn from(address: NetworkAddress) -> Self {
-        address.to_string()
     }
 }
 

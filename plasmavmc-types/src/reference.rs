@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::conversions::stored_as_text;
 use crate::{ValidationError, VmId, VmName, VmNumber};
 
 /// A VM as a caller wrote it. The three forms never overlap, so a text means one VM or none.
@@ -16,6 +17,8 @@ pub enum VmRef {
     Number(VmNumber),
     Name(VmName),
 }
+
+stored_as_text!(VmRef);
 
 impl FromStr for VmRef {
     type Err = ValidationError;
@@ -37,20 +40,6 @@ impl FromStr for VmRef {
             return VmNumber::new(number).map(VmRef::Number);
         }
         VmName::new(text).map(VmRef::Name)
-    }
-}
-
-impl TryFrom<String> for VmRef {
-    type Error = ValidationError;
-
-    fn try_from(text: String) -> Result<Self, ValidationError> {
-        text.parse()
-    }
-}
-
-impl From<VmRef> for String {
-    fn from(reference: VmRef) -> Self {
-        reference.to_string()
     }
 }
 

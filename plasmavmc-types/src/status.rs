@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
+use crate::conversions::checked_fields;
 use crate::invalid::Validator;
 use crate::{
     AttemptId, Incarnation, PauseCause, QemuRunState, ReportedGuestInfo, ShortName, ValidationError, VmState, Volume,
@@ -172,6 +172,8 @@ pub struct VmStatusFields {
 #[serde(try_from = "VmStatusFields", into = "VmStatusFields")]
 pub struct VmStatus(VmStatusFields);
 
+checked_fields!(VmStatus(VmStatusFields));
+
 impl VmStatus {
     pub fn new(fields: VmStatusFields) -> Result<Self, ValidationError> {
         let mut checks = Validator::new("VM status");
@@ -251,28 +253,6 @@ impl VmStatus {
             ));
         }
         Self::new(fields)
-    }
-}
-
-impl Deref for VmStatus {
-    type Target = VmStatusFields;
-
-    fn deref(&self) -> &VmStatusFields {
-        &self.0
-    }
-}
-
-impl TryFrom<VmStatusFields> for VmStatus {
-    type Error = ValidationError;
-
-    fn try_from(fields: VmStatusFields) -> Result<Self, ValidationError> {
-        Self::new(fields)
-    }
-}
-
-impl From<VmStatus> for VmStatusFields {
-    fn from(status: VmStatus) -> Self {
-        status.0
     }
 }
 

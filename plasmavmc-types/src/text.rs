@@ -26,19 +26,7 @@ macro_rules! checked_text {
             }
         }
 
-        impl TryFrom<String> for $name {
-            type Error = $crate::ValidationError;
-
-            fn try_from(text: String) -> Result<Self, $crate::ValidationError> {
-                Self::new(text)
-            }
-        }
-
-        impl From<$name> for String {
-            fn from(text: $name) -> Self {
-                text.0
-            }
-        }
+        $crate::conversions::checked_newtype!($name(String), new);
 
         impl std::str::FromStr for $name {
             type Err = $crate::ValidationError;

@@ -1,11 +1,10 @@
 //! How long a host may be out of contact before its VMs are frozen, and before it is fenced. The whole cluster uses one
 //! set of timings.
 
-use std::ops::Deref;
-
 use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
+use crate::conversions::checked_fields;
 use crate::invalid::Validator;
 
 /// The time allowed for electing a new leader. If an election took longer, the crash of a leader would freeze VMs on
@@ -29,6 +28,8 @@ pub struct TimingsFields {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "TimingsFields", into = "TimingsFields")]
 pub struct Timings(TimingsFields);
+
+checked_fields!(Timings(TimingsFields));
 
 impl Timings {
     pub fn new(fields: TimingsFields) -> Result<Self, ValidationError> {
@@ -81,28 +82,6 @@ impl Default for Timings {
             freeze_after_ms: 4000,
             failover_after_ms: 6000,
         })
-    }
-}
-
-impl Deref for Timings {
-    type Target = TimingsFields;
-
-    fn deref(&self) -> &TimingsFields {
-        &self.0
-    }
-}
-
-impl TryFrom<TimingsFields> for Timings {
-    type Error = ValidationError;
-
-    fn try_from(fields: TimingsFields) -> Result<Self, ValidationError> {
-        Self::new(fields)
-    }
-}
-
-impl From<Timings> for TimingsFields {
-    fn from(timings: Timings) -> Self {
-        timings.0
     }
 }
 

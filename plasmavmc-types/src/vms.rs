@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::conversions::checked_newtype;
 use crate::invalid::Validator;
 use crate::{DiskFormat, Generation, HostId, Incarnation, ValidationError, VmId, VmNumber, VmSpec, Volume};
 
@@ -22,6 +23,8 @@ pub enum DesiredPower {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "VmRecordFields", into = "VmRecordFields")]
 pub struct VmRecord(VmRecordFields);
+
+checked_newtype!(VmRecord(VmRecordFields), from_fields);
 
 /// The fields of a record, to be filled in freely and then checked by [`VmRecord::from_fields`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,20 +204,6 @@ impl VmRecord {
         fields.generation =
             next.ok_or_else(|| ValidationError::new("VM change", "the generation counter is exhausted"))?;
         Self::from_fields(fields)
-    }
-}
-
-impl TryFrom<VmRecordFields> for VmRecord {
-    type Error = ValidationError;
-
-    fn try_from(fields: VmRecordFields) -> Result<Self, ValidationError> {
-        Self::from_fields(fields)
-    }
-}
-
-impl From<VmRecord> for VmRecordFields {
-    fn from(record: VmRecord) -> Self {
-        record.0
     }
 }
 

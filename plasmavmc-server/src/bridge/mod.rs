@@ -31,11 +31,7 @@ pub enum BridgeError {
     #[error(transparent)]
     Net(#[from] NetError),
     #[error("cannot read or write {path}")]
-    File {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     #[error("nothing was changed: failed to start the rollback process")]
     Watcher(#[source] io::Error),
     #[error(

@@ -61,25 +61,6 @@ pub struct MemberEndpoint {
     pub client_port_tls: PortTls,
 }
 
-impl MemberEndpoint {
-    pub fn new(
-        config: &Config,
-        identity: &HostIdentity,
-        addresses: AdvertisedAddresses,
-        authority: Authority,
-        client_port_tls: PortTls,
-    ) -> Result<Self, IdentityError> {
-        let tls = authority.host_tls(identity.host_id, &certificate_names(config, identity, &addresses))?;
-        let keys = Keyring::open(&config.directories.tls, authority, tls.clone())?;
-        Ok(Self {
-            addresses,
-            keys: Arc::new(keys),
-            tls,
-            client_port_tls,
-        })
-    }
-}
-
 /// The authority in this directory, or a new one if it is lost, or if the cluster is from a version without any.
 pub fn load_or_generate_authority(directory: &Path) -> Result<Authority, IdentityError> {
     let authority = match Authority::load(directory)? {
@@ -97,7 +78,7 @@ pub fn replace_authority(directory: &Path, authority: &Authority) -> Result<(), 
 }
 
 /// The names and addresses by which browsers may know this server.
-fn certificate_names(config: &Config, identity: &HostIdentity, addresses: &AdvertisedAddresses) -> Vec<String> {
+pub fn certificate_names(config: &Config, identity: &HostIdentity, addresses: &AdvertisedAddresses) -> Vec<String> {
     let reached = [&addresses.api, &addresses.cluster].map(Address::as_str);
     let reached = reached.map(|address| address.rsplit_once(':').map_or(address, |(host, _)| host));
     let named = config.server.names.iter().map(ServerAlias::as_str);

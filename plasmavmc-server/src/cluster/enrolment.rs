@@ -22,7 +22,7 @@ use chainfire::node::StartMode;
 use chainfire::transport;
 use chainfire::transport::{AcceptMode, ConnectOptions};
 use plasmavmc_api::{ApiError, ClusterError, Member, Membership, MembershipWatch};
-use plasmavmc_identity::{Authority, Invitation, pinned_client_config};
+use plasmavmc_identity::{Authority, Invitation, Keyring, pinned_client_config};
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
 use plasmavmc_store::chain::error_chain;
@@ -32,7 +32,9 @@ use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::{Mutex, watch};
 use tonic::{Code, Request, Status};
 
-use super::endpoint::{AdvertisedAddresses, MemberEndpoint, own_ip, replace_authority, resolve_source_ip};
+use super::endpoint::{
+    AdvertisedAddresses, MemberEndpoint, certificate_names, own_ip, replace_authority, resolve_source_ip,
+};
 use super::member::{MemberError, MemberStarter, RunningMember, StartedStore};
 use super::records;
 use super::records::RecordRefresh;
@@ -60,7 +62,7 @@ pub struct Enrolment {
 impl Enrolment {
     pub fn new(starter: MemberStarter, listen_address: SocketAddr) -> Self {
         let starts_automatically = starter.config.startup_mode != StartupMode::Wait;
-        let state = match starts_automatically || has_cluster_state(&starter) {
+        let state = match starts_automatically || starter.config.directories.is_member() {
             true => Membership::Starting,
             false => Membership::NotJoined,
         };
@@ -80,7 +82,7 @@ impl Enrolment {
 
     /// Whether this host belongs to a cluster, since now or an earlier run.
     pub fn is_member(&self) -> bool {
-        has_cluster_state(&self.starter)
+        self.starter.config.directories.is_member()
     }
 
     /// What the client port accepts.
@@ -88,21 +90,18 @@ impl Enrolment {
         AcceptMode::Both(self.client_port_tls.subscribe())
     }
 
-    fn own_record(&self, addresses: &AdvertisedAddresses) -> Result<HostRecord, ApiError> {
-        Ok(records::own_record(&self.starter.identity, addresses)?)
-    }
-
     /// Prepares this member's addresses and TLS settings. `ip` is used for addresses that are not configured.
     fn prepare_endpoint(&self, ip: IpAddr, authority: Authority) -> Result<MemberEndpoint, MemberError> {
         let MemberStarter { identity, config, .. } = &self.starter;
         let addresses = AdvertisedAddresses::from_config(config, self.listen_address, ip)?;
-        Ok(MemberEndpoint::new(
-            config,
-            identity,
+        let tls = authority.host_tls(identity.host_id, &certificate_names(config, identity, &addresses))?;
+        let keys = Keyring::open(&config.directories.tls, authority, tls.clone())?;
+        Ok(MemberEndpoint {
             addresses,
-            authority,
-            self.client_port_tls.clone(),
-        )?)
+            keys: Arc::new(keys),
+            tls,
+            client_port_tls: self.client_port_tls.clone(),
+        })
     }
 
     /// Starts the member of the store. From then on, clients can connect from other machines.
@@ -181,7 +180,7 @@ impl Enrolment {
 
     async fn bootstrap_locked(&self, running: &mut Option<RunningMember>) -> Result<Arc<Member>, ApiError> {
         let endpoint = self.prepare_bootstrap().await.map_err(bootstrap_error)?;
-        let record = self.own_record(&endpoint.addresses)?;
+        let record = records::own_record(&self.starter.identity, &endpoint.addresses)?;
         let joined = self
             .start_store(StartMode::Bootstrap, endpoint)
             .await
@@ -406,7 +405,8 @@ impl Enrolment {
         addresses: &AdvertisedAddresses,
         leadership: &watch::Receiver<bool>,
     ) -> Result<RecordRefresh, ApiError> {
-        let (kv, record) = (&*place.backend.kv, self.own_record(addresses)?);
+        let kv = &*place.backend.kv;
+        let record = records::own_record(&self.starter.identity, addresses)?;
         place.backend.catch_up().await?;
         if place.backend.cache.config().is_none() {
             // The server was killed while it founded the cluster.
@@ -443,10 +443,6 @@ fn raft_address(place: &Member, own: &Address) -> Option<Address> {
         Some(peer) => peer.address.parse().ok(),
         None => Some(own.clone()),
     }
-}
-
-fn has_cluster_state(starter: &MemberStarter) -> bool {
-    starter.config.directories.is_member()
 }
 
 /// Why a server has not admitted this host.

@@ -16,11 +16,7 @@ use uuid::Uuid;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot read or write {path}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     #[error("invalid host identity file {path} ({reason}): repair it, or restore it from a backup")]
     Damaged { path: PathBuf, reason: String },
     #[error("the system host name is not valid as a name in the cluster: specify one with --name")]

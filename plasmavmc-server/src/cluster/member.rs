@@ -120,7 +120,6 @@ pub struct MemberStarter {
 #[derive(Debug)]
 pub struct RunningMember {
     pub member: Arc<Member>,
-    pub leadership: watch::Receiver<bool>,
     /// `None` on a witness.
     agent: Option<HostAgent>,
     /// Listens on the exposed ports of VMs; not on a witness.
@@ -128,7 +127,6 @@ pub struct RunningMember {
     /// Applies cluster key rotations on this host.
     key_rotation: JoinHandle<()>,
     controller: Controller,
-    node: Node,
     port_task: JoinHandle<()>,
     stop_controller: CancellationToken,
     stop_cache: CancellationToken,
@@ -206,14 +204,9 @@ impl MemberStarter {
             joined.voters.clone(),
             self.stop_streams.clone(),
         );
-        let MemberEndpoint {
-            keys,
-            tls,
-            client_port_tls,
-            ..
-        } = joined.endpoint;
-        let (members, accepted) = watch::channel(Some(Arc::clone(&tls.cluster_port)));
-        let host = self.local_host(&backend, &joined.node, &keys, agent.as_ref());
+        let endpoint = joined.endpoint;
+        let (members, accepted) = watch::channel(Some(Arc::clone(&endpoint.tls.cluster_port)));
+        let host = self.local_host(&backend, &joined.node, &endpoint.keys, agent.as_ref());
         let service = Arc::new(NodeService::new(Arc::clone(&host)));
         let member = Arc::new(Member::from(MemberInner {
             backend,
@@ -221,10 +214,10 @@ impl MemberStarter {
             node_service: add_node(Routes::default(), service.clone(), MAX_REQUEST_BYTES),
             local: host,
             commits: joined.commits,
-            keys,
-            tls,
+            keys: endpoint.keys,
+            tls: endpoint.tls,
         }));
-        let key_rotation = task::spawn(rotate::follow(Arc::clone(&member), [members, client_port_tls]));
+        let key_rotation = task::spawn(rotate::follow(Arc::clone(&member), [members, endpoint.client_port_tls]));
         let alerter = Alerter::new(&member, joined.leadership.clone());
         task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let port_forwarding = agent.as_ref().map(|agent| {
@@ -242,21 +235,17 @@ impl MemberStarter {
         );
         Ok(RunningMember {
             member,
-            leadership: joined.leadership,
             agent,
             port_forwarding,
             key_rotation,
             controller,
-            node: joined.node,
             port_task: self.raft.spawn(task::boxed(serving)),
             stop_controller,
             stop_cache,
             stop_port: joined.stop,
         })
     }
-}
 
-impl MemberStarter {
     fn start_cache(&self, joined: &StartedStore, stop: &CancellationToken) -> Cache {
         let _control = self.control.enter();
         let cache = Cache::start(Arc::clone(&joined.kv), stop.clone());
@@ -350,7 +339,7 @@ impl RunningMember {
         }
         self.stop_cache.cancel();
         self.stop_port.cancel();
-        wait_for_component("the store member", self.node.shutdown()).await;
+        wait_for_component("the store member", self.member.node.shutdown()).await;
         wait_for_component("the cluster port", self.port_task).await;
     }
 }

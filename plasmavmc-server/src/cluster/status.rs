@@ -15,7 +15,7 @@ use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Unprotected};
-use plasmavmc_store::{Key, kv_key};
+use plasmavmc_store::{Key, kv_key, peers};
 use plasmavmc_types::VmState;
 
 use super::{reachability, rotate};
@@ -207,7 +207,7 @@ fn tolerance_to_api(view: &ClusterView, tolerance: FaultTolerance) -> FailureTol
     }
 }
 
-fn known_hosts(view: &ClusterView) -> impl Iterator<Item = (&plasmavmc_types::HostId, &HostView)> {
+pub fn known_hosts(view: &ClusterView) -> impl Iterator<Item = (&plasmavmc_types::HostId, &HostView)> {
     view.hosts.iter().filter(|(_, host)| host.record.is_some())
 }
 
@@ -218,11 +218,8 @@ fn members(
 ) -> Vec<ClusterMember> {
     let own = store.member.as_ref().map_or(0, |member| member.id);
     let is_alive = |address: &str| {
-        known_hosts(view).any(|(id, host)| {
-            let own = host.record.as_ref().and_then(|record| record.value.cluster_address());
-            own.is_some_and(|own| own.as_str() == address)
-                && visible::host(view, heartbeat_ages, *id).state == HostState::Alive
-        })
+        let mut hosts = peers::members(view).filter(|(.., known)| known.as_str() == address);
+        hosts.any(|(id, ..)| visible::host(view, heartbeat_ages, id).state == HostState::Alive)
     };
     let role = |member: &chainfire::proto::Member| match member.id == store.leader_id {
         true => "leader",

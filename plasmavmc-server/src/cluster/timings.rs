@@ -9,14 +9,15 @@
 use chainfire::node::Node;
 use plasmavmc_api::{ApiError, Backend, ClusterError};
 use plasmavmc_core::terms;
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::view::{ClusterView, HostView};
 use plasmavmc_core::vms::visible::format_duration;
 use plasmavmc_proto::api::{ClusterTimings, HostTimings, SetTimingsRequest, SetTimingsResponse};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ClusterConfig, Key, Transaction};
-use plasmavmc_types::{Decision, Timings, TimingsFields};
+use plasmavmc_types::{Decision, HostId, Timings, TimingsFields};
 
 use super::records::settings;
+use super::status::known_hosts;
 
 /// The kind of the recorded decision.
 const DECISION_KIND: &str = "timings";
@@ -76,12 +77,7 @@ fn merge_request(before: Timings, request: &SetTimingsRequest) -> Result<Timings
 
 /// A host whose version does not report its timings might keep a longer lease than the cluster knows of.
 fn check_hosts_report_timings(view: &ClusterView) -> Result<(), ApiError> {
-    let is_older = |host: &plasmavmc_core::view::HostView| {
-        let session = host.session.as_ref();
-        host.record.is_some() && session.is_some_and(|session| session.value.is_open()) && !terms::reports_terms(host)
-    };
-    let older = view.hosts.iter().find(|(_, host)| is_older(host));
-    match older {
+    match hosts_in_session(view).find(|(_, host)| !terms::reports_terms(host)) {
         None => Ok(()),
         Some((id, _)) => {
             let host = view.host_name(*id);
@@ -121,13 +117,7 @@ fn to_api(timings: &Timings) -> ClusterTimings {
 
 /// Hosts whose last heartbeat was sent under other timings than the current ones.
 pub fn outdated_hosts(view: &ClusterView) -> Vec<HostTimings> {
-    let is_behind = |host: &plasmavmc_core::view::HostView| {
-        let session = host.session.as_ref();
-        host.record.is_some()
-            && session.is_some_and(|session| session.value.is_open())
-            && terms::has_outdated_terms(view, host)
-    };
-    let behind = view.hosts.iter().filter(|(_, host)| is_behind(host));
+    let behind = hosts_in_session(view).filter(|(_, host)| terms::has_outdated_terms(view, host));
     let reported = behind.filter_map(|(id, host)| {
         let reported = terms::LeaseTerms::from_heartbeat(&host.heartbeat.as_ref()?.value);
         Some(HostTimings {
@@ -137,6 +127,10 @@ pub fn outdated_hosts(view: &ClusterView) -> Vec<HostTimings> {
         })
     });
     reported.collect()
+}
+
+fn hosts_in_session(view: &ClusterView) -> impl Iterator<Item = (&HostId, &HostView)> {
+    known_hosts(view).filter(|(id, _)| view.open_epoch(**id).is_some())
 }
 
 #[cfg(test)]

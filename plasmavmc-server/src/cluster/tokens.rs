@@ -20,8 +20,8 @@ const MAX_USES: u32 = 100;
 pub async fn create(member: &Member, valid_s: u32, uses: u32) -> Result<(Invitation, u64), ApiError> {
     let valid_s = if valid_s == 0 { DEFAULT_VALID_S } else { valid_s };
     let uses = if uses == 0 { 1 } else { uses };
-    require(valid_s <= MAX_VALID_S, "valid_s", valid_s, MAX_VALID_S)?;
-    require(uses <= MAX_USES, "uses", uses, MAX_USES)?;
+    require_at_most("valid_s", valid_s, MAX_VALID_S)?;
+    require_at_most("uses", uses, MAX_USES)?;
     let id = format!("{:012x}", rand::random::<u64>() >> 16);
     let secret = Secret::generate();
     let expires_at_ms = wall_ms() + u64::from(valid_s) * 1000;
@@ -41,8 +41,8 @@ pub async fn create(member: &Member, valid_s: u32, uses: u32) -> Result<(Invitat
     Ok((member.invitation(id, secret)?, expires_at_ms))
 }
 
-fn require(holds: bool, field: &str, value: u32, max: u32) -> Result<(), ApiError> {
-    if holds {
+fn require_at_most(field: &str, value: u32, max: u32) -> Result<(), ApiError> {
+    if value <= max {
         return Ok(());
     }
     Err(ApiError::field(field, format!("must be at most {max}, not {value}")))

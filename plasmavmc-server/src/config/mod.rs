@@ -24,7 +24,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use plasmavmc_identity::Invitation;
 use plasmavmc_types::{Address, PoolName};
 
-pub use name::ServerAlias;
+pub use name::{ServerAlias, default_host_name};
 pub use settings::{Command, LogSettings, PoolKind, PoolSettings, RecoverFlags};
 use settings::{FileSettings, ServerSettings, Settings, VmSettings};
 use sources::RawSettings;
@@ -116,11 +116,6 @@ pub enum StartupMode {
 }
 
 impl Config {
-    /// The default name of a host: its system's host name, as far as that is valid.
-    pub fn default_name() -> String {
-        name::default_host_name()
-    }
-
     /// Loads the settings from this command line, the variables and the file.
     pub fn load(line: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Self, ConfigError> {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();

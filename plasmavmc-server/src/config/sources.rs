@@ -101,13 +101,9 @@ impl ConfigFile<'_> {
             let name = key.get_ref().as_ref();
             let Some(arg) = settings.iter().find(|arg| arg.get_id() == name) else {
                 let known: Vec<&str> = settings.iter().map(|arg| arg.get_id().as_str()).collect();
-                self.add_problem(
-                    key.span(),
-                    &format!(
-                        "unknown setting {name} in {heading}; expected one of {}",
-                        known.join(", ")
-                    ),
-                );
+                let expected = known.join(", ");
+                let problem = format!("unknown setting {name} in {heading}; expected one of {expected}");
+                self.add_problem(key.span(), &problem);
                 continue;
             };
             let origin = format!("{}: {name}", self.origin(value.span()));

@@ -197,11 +197,8 @@ impl ControlLoop {
     async fn catch_up(&self, revision: u64) -> Result<(), String> {
         let target = match revision {
             0 => {
-                let asked = timeout(
-                    CATCH_UP_TIMEOUT,
-                    self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable),
-                )
-                .await;
+                let read = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
+                let asked = timeout(CATCH_UP_TIMEOUT, read).await;
                 let answer = asked.map_err(|_| "the store did not respond".to_owned())?;
                 answer.map_err(|error| error.to_string())?.revision
             }

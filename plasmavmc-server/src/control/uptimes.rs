@@ -18,8 +18,8 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use plasmavmc_core::failover::uptimes::{Uptimes, needs_reports};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_store::Cache;
 use plasmavmc_store::clock::millis;
+use plasmavmc_store::{Cache, peers};
 use plasmavmc_types::{Address, HostId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -129,10 +129,6 @@ impl UptimePoller {
 
 /// All members but this one.
 fn other_members(view: &ClusterView, own: HostId) -> Vec<(HostId, Address)> {
-    let others = view.hosts.iter().filter(|(host, _)| **host != own);
-    let addresses = others.filter_map(|(host, host_view)| {
-        let record = host_view.record.as_ref()?;
-        Some((*host, record.value.cluster_address()?.clone()))
-    });
-    addresses.collect()
+    let others = peers::members(view).filter(|(host, ..)| *host != own);
+    others.map(|(host, _, address)| (host, address.clone())).collect()
 }

@@ -54,178 +54,64 @@ const VIEWER: RequiredAccess = RequiredAccess::Role(Role::Viewer);
 const OPERATOR: RequiredAccess = RequiredAccess::Role(Role::Operator);
 const ADMIN: RequiredAccess = RequiredAccess::Role(Role::Admin);
 
-const ACCESS_TABLE: &[(&str, RequiredAccess, &[&str])] = &[
-    (
-        "plasmavmc.VmService",
-        VIEWER,
-        &[
-            "GetVm",
-            "ListVms",
-            "WatchVms",
-            "ExplainVm",
-            "GetVmTelemetry",
-            "GetVmDefaults",
-        ],
-    ),
-    (
-        "plasmavmc.VmService",
-        OPERATOR,
-        &["CreateVm", "CloneVm", "UpdateVm", "PreviewVmUpdate", "DeleteVm"],
-    ),
-    (
-        "plasmavmc.VmService",
-        OPERATOR,
-        &["StartVm", "StopVm", "RebootVm", "RestartVm"],
-    ),
-    (
-        "plasmavmc.VmService",
-        OPERATOR,
-        &["ResetVm", "PauseVm", "ResumeVm", "Connect", "Console"],
-    ),
-    ("plasmavmc.VmService", OPERATOR, &["MigrateVm", "PowerVms"]),
-    ("plasmavmc.HostService", OPERATOR, &["BalanceHosts"]),
-    ("plasmavmc.VmService", ADMIN, &["RecoverVm"]),
-    (
-        "plasmavmc.OperationService",
-        VIEWER,
-        &["GetOperation", "ListOperations", "WatchOperation"],
-    ),
-    ("plasmavmc.OperationService", OPERATOR, &["CancelOperation"]),
-    ("plasmavmc.GuestService", VIEWER, &["CheckGuest", "DescribeGuest"]),
-    (
-        "plasmavmc.GuestService",
-        OPERATOR,
-        &[
-            "RepairGuest",
-            "ExecInGuest",
-            "ReadGuestFile",
-            "WriteGuestFile",
-            "PatchGuests",
-        ],
-    ),
-    (
-        "plasmavmc.EnvironmentService",
-        VIEWER,
-        &["PlanEnvironment", "ListEnvironments"],
-    ),
-    (
-        "plasmavmc.EnvironmentService",
-        OPERATOR,
-        &["ApplyEnvironment", "ForgetEnvironment"],
-    ),
-    ("plasmavmc.EventService", VIEWER, &["WatchEvents"]),
-    (
-        "plasmavmc.HostService",
-        VIEWER,
-        &["ListHosts", "GetHost", "PredictHostLoss", "PlanBalance"],
-    ),
-    (
-        "plasmavmc.HostService",
-        ADMIN,
-        &["DrainHost", "ActivateHost", "PrepareHostShutdown", "SetBalancing"],
-    ),
-    ("plasmavmc.NetworkService", VIEWER, &["ListNetworks"]),
-    (
-        "plasmavmc.NetworkService",
-        ADMIN,
-        &["CreateNetwork", "UpdateNetwork", "DeleteNetwork"],
-    ),
-    ("plasmavmc.ImageService", VIEWER, &["ListImages", "ListOffers"]),
-    (
-        "plasmavmc.ImageService",
-        OPERATOR,
-        &["PullImage", "ImportImage", "CreateImage", "DeleteImage"],
-    ),
-    ("plasmavmc.SnapshotService", VIEWER, &["ListSnapshots"]),
-    (
-        "plasmavmc.SnapshotService",
-        OPERATOR,
-        &["CreateSnapshot", "RevertSnapshot", "DeleteSnapshot"],
-    ),
-    (
-        "plasmavmc.BackupService",
-        VIEWER,
-        &["GetBackupSettings", "ListBackupStates", "ListBackups"],
-    ),
-    ("plasmavmc.BackupService", OPERATOR, &["CreateBackup"]),
-    // These three create VMs, with any host files that the backup references.
-    (
-        "plasmavmc.BackupService",
-        ADMIN,
-        &["TestBackup", "RestoreBackup", "RestoreSettings"],
-    ),
-    (
-        "plasmavmc.BackupService",
-        ADMIN,
-        &[
-            "AddBackupTarget",
-            "ConfirmBackupKey",
-            "RemoveBackupTarget",
-            "CheckBackupTarget",
-        ],
-    ),
-    (
-        "plasmavmc.BackupService",
-        ADMIN,
-        &["SetBackupPlan", "DeleteBackupPlan", "DeleteBackup"],
-    ),
-    ("plasmavmc.TransferService", OPERATOR, &["ExportVm"]),
-    ("plasmavmc.TransferService", ADMIN, &["ImportVm"]),
-    ("plasmavmc.VolumeService", VIEWER, &["ListVolumes"]),
-    ("plasmavmc.VolumeService", ADMIN, &["DeleteVolume"]),
-    ("plasmavmc.ClusterService", VIEWER, &["Status", "WatchOverview"]),
-    (
-        "plasmavmc.ClusterService",
-        ADMIN,
-        &["Init", "Join", "CreateToken", "RemoveHost"],
-    ),
-    (
-        "plasmavmc.ClusterService",
-        ADMIN,
-        &["SetTimings", "Backup", "RotateAuthority"],
-    ),
-    // Whoever creates VMs reads the keys with it. Only an admin may change them.
-    ("plasmavmc.ClusterService", OPERATOR, &["SetSshKeys"]),
-    // The joining host presents a token instead.
-    ("plasmavmc.ClusterService", PUBLIC, &["Admit"]),
-    (
-        "plasmavmc.UpgradeService",
-        ADMIN,
-        &["SendPackage", "InstallPackage", "GetPackage", "UpgradeCluster"],
-    ),
-    (
-        "plasmavmc.UserService",
-        VIEWER,
-        &["WhoAmI", "SetPassword", "CreateLoginLink", "LogOut"],
-    ),
-    ("plasmavmc.UserService", PUBLIC, &["LogIn"]),
-    (
-        "plasmavmc.AlertService",
-        ADMIN,
-        &["GetAlerts", "SetAlerts", "TestAlerts"],
-    ),
-    (
-        "plasmavmc.UserService",
-        ADMIN,
-        &["CreateUser", "ListUsers", "DeleteUser"],
-    ),
-    // The store also contains hashes of passwords.
-    ("chainfire.Kv", ADMIN, &["Get", "Range", "Watch"]),
-    ("grpc.health.v1.Health", PUBLIC, &["Check"]),
-    ("grpc.health.v1.Health", VIEWER, &["Watch"]),
-    ("grpc.reflection.v1.ServerReflection", VIEWER, &["ServerReflectionInfo"]),
-    (
-        "grpc.reflection.v1alpha.ServerReflection",
-        VIEWER,
-        &["ServerReflectionInfo"],
-    ),
-];
-
-/// What the table says about a method.
+/// The table of what each method requires.
 pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
-    let mut lines = ACCESS_TABLE.iter();
-    let line = lines.find(|(name, _, methods)| *name == service && methods.contains(&method));
-    line.map(|(_, access, _)| *access)
+    Some(match (service, method) {
+        ("plasmavmc.VmService", "GetVm" | "ListVms" | "WatchVms") => VIEWER,
+        ("plasmavmc.VmService", "ExplainVm" | "GetVmTelemetry" | "GetVmDefaults") => VIEWER,
+        ("plasmavmc.VmService", "CreateVm" | "CloneVm" | "UpdateVm" | "PreviewVmUpdate" | "DeleteVm") => OPERATOR,
+        ("plasmavmc.VmService", "StartVm" | "StopVm" | "RebootVm" | "RestartVm") => OPERATOR,
+        ("plasmavmc.VmService", "ResetVm" | "PauseVm" | "ResumeVm" | "Connect" | "Console") => OPERATOR,
+        ("plasmavmc.VmService", "MigrateVm" | "PowerVms") => OPERATOR,
+        ("plasmavmc.HostService", "BalanceHosts") => OPERATOR,
+        ("plasmavmc.VmService", "RecoverVm") => ADMIN,
+        ("plasmavmc.OperationService", "GetOperation" | "ListOperations" | "WatchOperation") => VIEWER,
+        ("plasmavmc.OperationService", "CancelOperation") => OPERATOR,
+        ("plasmavmc.GuestService", "CheckGuest" | "DescribeGuest") => VIEWER,
+        ("plasmavmc.GuestService", "RepairGuest" | "ExecInGuest" | "ReadGuestFile") => OPERATOR,
+        ("plasmavmc.GuestService", "WriteGuestFile" | "PatchGuests") => OPERATOR,
+        ("plasmavmc.EnvironmentService", "PlanEnvironment" | "ListEnvironments") => VIEWER,
+        ("plasmavmc.EnvironmentService", "ApplyEnvironment" | "ForgetEnvironment") => OPERATOR,
+        ("plasmavmc.EventService", "WatchEvents") => VIEWER,
+        ("plasmavmc.HostService", "ListHosts" | "GetHost" | "PredictHostLoss" | "PlanBalance") => VIEWER,
+        ("plasmavmc.HostService", "DrainHost" | "ActivateHost" | "PrepareHostShutdown" | "SetBalancing") => ADMIN,
+        ("plasmavmc.NetworkService", "ListNetworks") => VIEWER,
+        ("plasmavmc.NetworkService", "CreateNetwork" | "UpdateNetwork" | "DeleteNetwork") => ADMIN,
+        ("plasmavmc.ImageService", "ListImages" | "ListOffers") => VIEWER,
+        ("plasmavmc.ImageService", "PullImage" | "ImportImage" | "CreateImage" | "DeleteImage") => OPERATOR,
+        ("plasmavmc.SnapshotService", "ListSnapshots") => VIEWER,
+        ("plasmavmc.SnapshotService", "CreateSnapshot" | "RevertSnapshot" | "DeleteSnapshot") => OPERATOR,
+        ("plasmavmc.BackupService", "GetBackupSettings" | "ListBackupStates" | "ListBackups") => VIEWER,
+        ("plasmavmc.BackupService", "CreateBackup") => OPERATOR,
+        // These three create VMs, with any host files that the backup references.
+        ("plasmavmc.BackupService", "TestBackup" | "RestoreBackup" | "RestoreSettings") => ADMIN,
+        ("plasmavmc.BackupService", "AddBackupTarget" | "ConfirmBackupKey") => ADMIN,
+        ("plasmavmc.BackupService", "RemoveBackupTarget" | "CheckBackupTarget") => ADMIN,
+        ("plasmavmc.BackupService", "SetBackupPlan" | "DeleteBackupPlan" | "DeleteBackup") => ADMIN,
+        ("plasmavmc.TransferService", "ExportVm") => OPERATOR,
+        ("plasmavmc.TransferService", "ImportVm") => ADMIN,
+        ("plasmavmc.VolumeService", "ListVolumes") => VIEWER,
+        ("plasmavmc.VolumeService", "DeleteVolume") => ADMIN,
+        ("plasmavmc.ClusterService", "Status" | "WatchOverview") => VIEWER,
+        ("plasmavmc.ClusterService", "Init" | "Join" | "CreateToken" | "RemoveHost") => ADMIN,
+        ("plasmavmc.ClusterService", "SetTimings" | "Backup" | "RotateAuthority") => ADMIN,
+        // Whoever creates VMs reads the keys with it. Only an admin may change them.
+        ("plasmavmc.ClusterService", "SetSshKeys") => OPERATOR,
+        // The joining host presents a token instead.
+        ("plasmavmc.ClusterService", "Admit") => PUBLIC,
+        ("plasmavmc.UpgradeService", "SendPackage" | "InstallPackage" | "GetPackage" | "UpgradeCluster") => ADMIN,
+        ("plasmavmc.UserService", "WhoAmI" | "SetPassword" | "CreateLoginLink" | "LogOut") => VIEWER,
+        ("plasmavmc.UserService", "LogIn") => PUBLIC,
+        ("plasmavmc.AlertService", "GetAlerts" | "SetAlerts" | "TestAlerts") => ADMIN,
+        ("plasmavmc.UserService", "CreateUser" | "ListUsers" | "DeleteUser") => ADMIN,
+        // The store also contains hashes of passwords.
+        ("chainfire.Kv", "Get" | "Range" | "Watch") => ADMIN,
+        ("grpc.health.v1.Health", "Check") => PUBLIC,
+        ("grpc.health.v1.Health", "Watch") => VIEWER,
+        ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo") => VIEWER,
+        ("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo") => VIEWER,
+        _ => return None,
+    })
 }
 
 /// Authenticates the caller and checks its role. Returns `None` for a public method.
@@ -380,14 +266,13 @@ pub fn end_on_revocation(
             revoked: Some(revoked),
         })
     };
-    if let (Some(key), Ok(member)) = (
-        login.and_then(browser::BrowserCredential::parse),
-        current_member(membership),
-    ) {
+    let (Some(login), Ok(member)) = (login, current_member(membership)) else {
+        return body;
+    };
+    if let Some(key) = browser::BrowserCredential::parse(login) {
         return until(key.wait_until_invalid(member).boxed(), body);
     }
-    let login = login.and_then(parse_bearer);
-    let (Some((name, secret)), Ok(member)) = (login, current_member(membership)) else {
+    let Some((name, secret)) = parse_bearer(login) else {
         return body;
     };
     let backend = member.backend.clone();

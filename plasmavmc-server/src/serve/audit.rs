@@ -196,15 +196,9 @@ fn vm_name(view: &ClusterView, vm: &VmRef) -> Option<String> {
         VmRef::Id(id) => *id,
         vm => view.find_vm(vm)?,
     };
-    let mut operations = view.operations.values();
+    let mut subjects = view.operations.values().filter_map(|stored| stored.value.task.vm());
     let known = view.vms.get(&id).and_then(VmView::name);
-    let name = known.or_else(|| {
-        Some(
-            operations
-                .find_map(|operation| operation.value.task.vm().filter(|(vm, _)| *vm == id))?
-                .1,
-        )
-    });
+    let name = known.or_else(|| subjects.find(|(vm, _)| *vm == id).map(|(_, name)| name));
     name.map(ToString::to_string)
 }
 

@@ -12,11 +12,7 @@ use crate::config::Config;
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error("cannot create or open {path}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     #[error("{path} is in use by another server: stop that server, or specify a different directory with --dir")]
     InUse { path: PathBuf },
 }

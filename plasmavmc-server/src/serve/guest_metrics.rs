@@ -43,33 +43,18 @@ struct GuestMetrics {
 
 impl GuestMetrics {
     fn register(&self, registry: &mut Registry) {
-        let ratios = [
-            ("guest_cpu_ratio", "Guest CPU usage, from 0 to 1", &self.cpu),
-            ("guest_memory_ratio", "Guest memory usage, from 0 to 1", &self.memory),
-            (
-                "guest_disk_ratio",
-                "Usage of the guest's fullest file system, from 0 to 1",
-                &self.disk,
-            ),
-        ];
+        let mut gauge = |name: &str, help: &str, family: &VmGaugeFamily| registry.register(name, help, family.clone());
+        gauge("guest_cpu_ratio", "Guest CPU usage, from 0 to 1", &self.cpu);
+        gauge("guest_memory_ratio", "Guest memory usage, from 0 to 1", &self.memory);
+        let help = "Usage of the guest's fullest file system, from 0 to 1";
+        gauge("guest_disk_ratio", help, &self.disk);
         let [cpu, memory, read, written] = &self.vm_usage;
-        let shown = [
-            (
-                "vm_cpu_ratio",
-                "VM CPU usage, reported by the guest agent or else by the host",
-                cpu,
-            ),
-            (
-                "vm_memory_ratio",
-                "VM memory usage, reported by the guest agent or else by the host",
-                memory,
-            ),
-            ("vm_read_bytes_per_second", "VM reads from host disks", read),
-            ("vm_written_bytes_per_second", "VM writes to host disks", written),
-        ];
-        for (name, help, family) in ratios.into_iter().chain(shown) {
-            registry.register(name, help, Family::clone(family));
-        }
+        let help = "VM CPU usage, reported by the guest agent or else by the host";
+        gauge("vm_cpu_ratio", help, cpu);
+        let help = "VM memory usage, reported by the guest agent or else by the host";
+        gauge("vm_memory_ratio", help, memory);
+        gauge("vm_read_bytes_per_second", "VM reads from host disks", read);
+        gauge("vm_written_bytes_per_second", "VM writes to host disks", written);
         let help = "Bytes received by the guest's network cards";
         registry.register("guest_received_bytes", help, Family::clone(&self.received));
         let help = "Bytes sent by the guest's network cards";

@@ -44,7 +44,7 @@ use tokio_util::sync::CancellationToken;
 pub use data_dir::{DataDirError, prepare as claim_directory};
 
 use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, MemberStarter, identity};
-use crate::config::{Config, StartupMode};
+use crate::config::{Config, StartupMode, default_host_name};
 use allowed_hosts::AllowedHosts;
 use plasmavmc_api::{ApiError, current_member};
 use plasmavmc_store::task;
@@ -194,7 +194,7 @@ async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Re
 pub fn load_identity(config: &Config) -> Result<HostIdentity, IdentityError> {
     let options = identity::IdentityOptions {
         name: config.server.name.as_ref(),
-        default_name: &Config::default_name(),
+        default_name: &default_host_name(),
         witness: config.server.witness,
         is_member: config.directories.is_member(),
     };
@@ -220,10 +220,7 @@ fn dedicated_runtime(name: &str, count: usize) -> std::io::Result<tokio::runtime
 
 async fn kvm_host(config: &Config) -> Result<Hypervisor, ServeError> {
     let qemu = Qemu::find(config.vms.qemu.as_deref()).await.map_err(ServeError::Qemu)?;
-    let guard = match &config.vms.guard {
-        Some(guard) => guard.clone(),
-        None => default_guard_path(),
-    };
+    let guard = config.vms.guard.clone().unwrap_or_else(default_guard_path);
     if !guard.is_file() {
         return Err(ServeError::NoGuard(guard));
     }

@@ -10,25 +10,8 @@ use chainfire::service::KvService;
 use plasmavmc_api::permits::PermitPool;
 use plasmavmc_api::{Api, MembershipWatch, current_member};
 use plasmavmc_proto::api;
-use plasmavmc_proto::api::alert_service_server::AlertServiceServer;
-use plasmavmc_proto::api::backup_service_server::BackupServiceServer;
-use plasmavmc_proto::api::cluster_service_server::ClusterServiceServer;
-use plasmavmc_proto::api::environment_service_server::EnvironmentServiceServer;
-use plasmavmc_proto::api::event_service_server::EventServiceServer;
-use plasmavmc_proto::api::guest_service_server::GuestServiceServer;
-use plasmavmc_proto::api::host_service_server::HostServiceServer;
-use plasmavmc_proto::api::image_service_server::ImageServiceServer;
-use plasmavmc_proto::api::network_service_server::NetworkServiceServer;
-use plasmavmc_proto::api::operation_service_server::OperationServiceServer;
-use plasmavmc_proto::api::snapshot_service_server::SnapshotServiceServer;
-use plasmavmc_proto::api::transfer_service_server::TransferServiceServer;
-use plasmavmc_proto::api::upgrade_service_server::UpgradeServiceServer;
-use plasmavmc_proto::api::user_service_server::UserServiceServer;
-use plasmavmc_proto::api::vm_service_server::VmServiceServer;
-use plasmavmc_proto::api::volume_service_server::VolumeServiceServer;
 use plasmavmc_store::task;
 use tokio_util::sync::CancellationToken;
-use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -61,24 +44,24 @@ pub struct ClientPort {
 }
 
 /// This service also answers outside of a cluster.
-const CLUSTER_SERVICE: &str = <ClusterServiceServer<ClusterService> as NamedService>::NAME;
+const CLUSTER_SERVICE: &str = api::cluster_service_server::SERVICE_NAME;
 
 const SERVICE_NAMES: [&str; 17] = [
-    <AlertServiceServer<Api> as NamedService>::NAME,
-    <VmServiceServer<Api> as NamedService>::NAME,
-    <GuestServiceServer<Api> as NamedService>::NAME,
-    <HostServiceServer<Api> as NamedService>::NAME,
-    <NetworkServiceServer<Api> as NamedService>::NAME,
-    <ImageServiceServer<Api> as NamedService>::NAME,
-    <VolumeServiceServer<Api> as NamedService>::NAME,
-    <OperationServiceServer<Api> as NamedService>::NAME,
-    <EventServiceServer<Api> as NamedService>::NAME,
-    <EnvironmentServiceServer<Api> as NamedService>::NAME,
-    <UserServiceServer<Api> as NamedService>::NAME,
-    <BackupServiceServer<Api> as NamedService>::NAME,
-    <SnapshotServiceServer<Api> as NamedService>::NAME,
-    <TransferServiceServer<Api> as NamedService>::NAME,
-    <UpgradeServiceServer<Api> as NamedService>::NAME,
+    api::alert_service_server::SERVICE_NAME,
+    api::vm_service_server::SERVICE_NAME,
+    api::guest_service_server::SERVICE_NAME,
+    api::host_service_server::SERVICE_NAME,
+    api::network_service_server::SERVICE_NAME,
+    api::image_service_server::SERVICE_NAME,
+    api::volume_service_server::SERVICE_NAME,
+    api::operation_service_server::SERVICE_NAME,
+    api::event_service_server::SERVICE_NAME,
+    api::environment_service_server::SERVICE_NAME,
+    api::user_service_server::SERVICE_NAME,
+    api::backup_service_server::SERVICE_NAME,
+    api::snapshot_service_server::SERVICE_NAME,
+    api::transfer_service_server::SERVICE_NAME,
+    api::upgrade_service_server::SERVICE_NAME,
     CLUSTER_SERVICE,
     "chainfire.Kv",
 ];
@@ -90,47 +73,28 @@ pub(super) fn methods() -> Result<MethodTable, tonic_reflection::server::Error> 
 
 impl ClientPort {
     pub fn router(self) -> Result<axum::Router, tonic_reflection::server::Error> {
-        let Self {
-            cluster,
-            membership,
-            allowed_hosts,
-            store_metrics,
-            stop,
-        } = self;
         let methods = Arc::new(methods()?);
         let calls = MiddlewareState {
             metrics: ServerMetrics::default(),
             methods: Arc::clone(&methods),
             request_memory: PermitPool::new(body_limits::MAX_BUFFERED_BYTES),
-            audit: AuditLog::start(membership.clone()),
-            membership,
+            audit: AuditLog::start(self.membership.clone()),
+            membership: self.membership,
         };
         let service = Arc::new(Api::new(calls.membership.clone()));
         let (health, health_service) = tonic_health::server::health_reporter();
-        task::spawn(report_health(health, calls.membership.clone(), stop.clone()));
+        task::spawn(report_health(health, calls.membership.clone(), self.stop.clone()));
         let kv = Arc::new(MemberKv {
             membership: calls.membership.clone(),
         });
-        let routes = services(service);
-        let routes = api::add_cluster_service(routes, Arc::new(cluster), MAX_REQUEST_BYTES)
-            .add_service(
-                KvService::new(kv, stop)
-                    .into_server()
-                    .max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
+        let store = KvService::new(kv, self.stop).into_server();
+        let reflection = methods.reflection().build_v1()?;
+        let alpha_reflection = methods.reflection().build_v1alpha()?;
+        let routes = api::add_cluster_service(services(service), Arc::new(self.cluster), MAX_REQUEST_BYTES)
+            .add_service(store.max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(health_service)
-            .add_service(
-                methods
-                    .reflection()
-                    .build_v1()?
-                    .max_decoding_message_size(MAX_REFLECTION_BYTES),
-            )
-            .add_service(
-                methods
-                    .reflection()
-                    .build_v1alpha()?
-                    .max_decoding_message_size(MAX_REFLECTION_BYTES),
-            )
+            .add_service(reflection.max_decoding_message_size(MAX_REFLECTION_BYTES))
+            .add_service(alpha_reflection.max_decoding_message_size(MAX_REFLECTION_BYTES))
             .prepare();
         // Only around gRPC: this layer would answer plain HTTP with an error.
         let grpc = tower::ServiceBuilder::new()
@@ -143,10 +107,13 @@ impl ClientPort {
         let page = from_fn_with_state(calls.membership.clone(), page::serve);
         Ok(axum::Router::new()
             .route(websocket::PATH, any(websocket::open).with_state(grpc.clone()))
-            .route("/metrics", get(middleware::metrics).with_state((calls, store_metrics)))
+            .route(
+                "/metrics",
+                get(middleware::metrics).with_state((calls, self.store_metrics)),
+            )
             .fallback_service(grpc)
             .layer(page)
-            .layer(from_fn_with_state(allowed_hosts, allowed_hosts::check)))
+            .layer(from_fn_with_state(self.allowed_hosts, allowed_hosts::check)))
     }
 }
 

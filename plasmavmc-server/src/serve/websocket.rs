@@ -52,12 +52,9 @@ pub async fn open(
         _ => return StatusCode::NOT_FOUND.into_response(),
     };
     let mut headers = HeaderMap::new();
-    let offered = upgrade
+    let key = upgrade
         .requested_protocols()
-        .filter_map(|protocol| protocol.to_str().ok());
-    let key = offered
-        .filter_map(|protocol| protocol.strip_prefix(KEY_PROTOCOL_PREFIX))
-        .next();
+        .find_map(|protocol| protocol.to_str().ok()?.strip_prefix(KEY_PROTOCOL_PREFIX));
     let Some(key) = key.and_then(|key| HeaderValue::from_str(&format!("{SCHEME}{key}")).ok()) else {
         return (StatusCode::FORBIDDEN, "log in to open a console\n").into_response();
     };

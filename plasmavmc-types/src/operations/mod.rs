@@ -50,38 +50,32 @@ pub enum OperationKind {
 impl OperationKind {
     pub const fn as_str(self) -> &'static str {
         match self {
-            OperationKind::Create => "create",
-            OperationKind::Start => "start",
-            OperationKind::Stop { .. } => "stop",
-            OperationKind::Reboot => "reboot",
-            OperationKind::Restart { .. } => "restart",
-            OperationKind::Reset => "reset",
-            OperationKind::Pause => "pause",
-            OperationKind::Resume => "resume",
-            OperationKind::Migrate => "migrate",
-            OperationKind::Delete => "delete",
+            Self::Create => "create",
+            Self::Start => "start",
+            Self::Stop { .. } => "stop",
+            Self::Reboot => "reboot",
+            Self::Restart { .. } => "restart",
+            Self::Reset => "reset",
+            Self::Pause => "pause",
+            Self::Resume => "resume",
+            Self::Migrate => "migrate",
+            Self::Delete => "delete",
         }
     }
 
     pub const fn is_forced(self) -> bool {
-        matches!(
-            self,
-            OperationKind::Stop { force: true } | OperationKind::Restart { force: true }
-        )
+        matches!(self, Self::Stop { force: true } | Self::Restart { force: true })
     }
 
     /// Whether the operation is done as soon as its VM runs.
     pub const fn starts_vm(self) -> bool {
-        matches!(self, OperationKind::Create | OperationKind::Start)
+        matches!(self, Self::Create | Self::Start)
     }
 
     /// Whether the operation is a command that the host executes on a running QEMU. The others change the VM's stored
     /// state, and finish once the hosts have reconciled it.
     pub const fn is_host_command(self) -> bool {
-        !matches!(
-            self,
-            OperationKind::Create | OperationKind::Start | OperationKind::Migrate | OperationKind::Delete
-        )
+        !matches!(self, Self::Create | Self::Start | Self::Migrate | Self::Delete)
     }
 }
 
@@ -106,10 +100,7 @@ pub enum OperationState {
 impl OperationState {
     /// Whether this state is final.
     pub const fn is_finished(&self) -> bool {
-        matches!(
-            self,
-            OperationState::Done | OperationState::Failed(_) | OperationState::Cancelled
-        )
+        matches!(self, Self::Done | Self::Failed(_) | Self::Cancelled)
     }
 }
 

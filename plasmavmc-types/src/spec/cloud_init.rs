@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::UserName;
+use crate::conversions::checked_newtype;
 use crate::invalid::Validator;
 use crate::text::checked_text;
 
@@ -53,6 +54,8 @@ checked_text!(
 #[serde(try_from = "String", into = "String")]
 pub struct PasswordHash(String);
 
+checked_newtype!(PasswordHash(String), new);
+
 impl PasswordHash {
     pub fn new(text: impl Into<String>) -> Result<Self, crate::ValidationError> {
         let text = text.into();
@@ -71,20 +74,6 @@ impl PasswordHash {
 impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PasswordHash(..)")
-    }
-}
-
-impl TryFrom<String> for PasswordHash {
-    type Error = crate::ValidationError;
-
-    fn try_from(text: String) -> Result<Self, crate::ValidationError> {
-        Self::new(text)
-    }
-}
-
-impl From<PasswordHash> for String {
-    fn from(hash: PasswordHash) -> Self {
-        hash.0
     }
 }
 

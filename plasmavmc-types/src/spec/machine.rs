@@ -13,23 +13,18 @@ const MAX_CMDLINE_BYTES: usize = 2047;
 
 /// How the guest sees its vcpus.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Cpu {
     /// The vcpus are divided evenly among the sockets, as cores.
-    #[serde(default = "one_socket")]
     pub sockets: u32,
     /// Default: all features of the host, or if the hosts differ, the best model that all of them have.
-    #[serde(default)]
     pub model: Option<CpuModel>,
-}
-
-fn one_socket() -> u32 {
-    1
 }
 
 impl Default for Cpu {
     fn default() -> Self {
         Self {
-            sockets: one_socket(),
+            sockets: 1,
             model: None,
         }
     }
@@ -76,10 +71,7 @@ impl DirectBoot {
             checks.require(problem.is_none(), field, || problem.unwrap_or_default());
         }
         let field = "direct_boot.cmdline";
-        let bytes = self.cmdline.len();
-        checks.require(bytes <= MAX_CMDLINE_BYTES, field, || {
-            format!("has {bytes} bytes, at most {MAX_CMDLINE_BYTES} are allowed")
-        });
+        checks.require_short(field, &self.cmdline, MAX_CMDLINE_BYTES);
         checks.require(!self.cmdline.contains(char::is_control), field, || {
             "has a control character".to_owned()
         });

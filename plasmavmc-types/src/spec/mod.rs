@@ -12,10 +12,10 @@ mod ready;
 mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
+use crate::conversions::checked_fields;
 use crate::invalid::Validator;
 use crate::{LabelKey, LabelValue, PoolName, ShortName, ValidationError, VmId, VmName};
 
@@ -186,6 +186,8 @@ impl VmSpecFields {
 #[serde(try_from = "VmSpecFields", into = "VmSpecFields")]
 pub struct VmSpec(VmSpecFields);
 
+checked_fields!(VmSpec(VmSpecFields));
+
 impl VmSpec {
     /// Returns this spec with its unordered lists sorted like those of `other`. Devices are matched by name, so their
     /// position in the guest does not depend on their order in a request.
@@ -227,12 +229,7 @@ impl VmSpec {
         checks.require_unique(needed, |index| format!("depends_on[{index}].vm"));
         fields.affinity.check(&mut checks);
         checks.require_at_most("labels", fields.labels.len(), MAX_LABELS);
-        checks.require(fields.notes.len() <= MAX_NOTES_BYTES, "notes", || {
-            format!(
-                "has {} bytes, at most {MAX_NOTES_BYTES} are allowed",
-                fields.notes.len()
-            )
-        });
+        checks.require_short("notes", &fields.notes, MAX_NOTES_BYTES);
         let is_text = |letter: char| !letter.is_control() || letter == '\n' || letter == '\t';
         checks.require(fields.notes.chars().all(is_text), "notes", || {
             "has control characters".to_owned()
@@ -348,14 +345,10 @@ fn check_backing_is_not_written(disks: &[Disk], checks: &mut Validator) {
         for (layer, image) in disk.backing.iter().enumerate() {
             let is_own = |other: &usize| *other == index;
             let user = (0..disks.len()).find(|other| !is_own(other) && disks[*other].location == image.location);
-            checks.require(
-                user.is_none(),
-                format!("disks[{index}].backing[{layer}].location"),
-                || {
-                    let other = user.unwrap_or_default();
-                    format!("is {}, which is already used by disks[{other}]", image.location)
-                },
-            );
+            if let Some(other) = user {
+                let problem = format!("is {}, which is already used by disks[{other}]", image.location);
+                checks.reject(format!("disks[{index}].backing[{layer}].location"), problem);
+            }
         }
     }
 }
@@ -369,28 +362,6 @@ fn check_boot_order(fields: &VmSpecFields, checks: &mut Validator) {
         });
     }
     checks.require_unique(&fields.boot_order, field);
-}
-
-impl Deref for VmSpec {
-    type Target = VmSpecFields;
-
-    fn deref(&self) -> &VmSpecFields {
-        &self.0
-    }
-}
-
-impl TryFrom<VmSpecFields> for VmSpec {
-    type Error = ValidationError;
-
-    fn try_from(fields: VmSpecFields) -> Result<Self, ValidationError> {
-        Self::new(fields)
-    }
-}
-
-impl From<VmSpec> for VmSpecFields {
-    fn from(spec: VmSpec) -> Self {
-        spec.0
-    }
 }
 
 /// The defaults for a new VM with an image or an ISO. They suffice for every image in the catalogue.

@@ -1,15 +1,15 @@
 //! The network interfaces of a VM.
 
+use core::net::Ipv4Addr;
 use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
-
-use core::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
 use super::BridgeName;
 use super::disk::check_bandwidth;
+use crate::conversions::stored_as_text;
 use crate::invalid::Validator;
 use crate::{NetworkAddress, ShortName, ValidationError};
 
@@ -123,6 +123,8 @@ pub enum NicModel {
 #[serde(try_from = "String", into = "String")]
 pub struct MacAddress([u8; 6]);
 
+stored_as_text!(MacAddress);
+
 impl MacAddress {
     pub fn new(bytes: [u8; 6]) -> Result<Self, ValidationError> {
         let address = Self(bytes);
@@ -172,20 +174,6 @@ impl FromStr for MacAddress {
             return Err(malformed());
         }
         Self::new(bytes)
-    }
-}
-
-impl TryFrom<String> for MacAddress {
-    type Error = ValidationError;
-
-    fn try_from(text: String) -> Result<Self, ValidationError> {
-        text.parse()
-    }
-}
-
-impl From<MacAddress> for String {
-    fn from(address: MacAddress) -> Self {
-        address.to_string()
     }
 }
 

@@ -20,24 +20,19 @@ pub enum AgentPolicy {
 
 /// Where a VM may run.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Affinity {
     /// Only these hosts; empty: any.
-    #[serde(default)]
     pub hosts: Vec<HostName>,
     /// Never on the same host as these VMs.
-    #[serde(default)]
     pub apart_from: Vec<VmId>,
     /// Always on the same host as these VMs.
-    #[serde(default)]
     pub together_with: Vec<VmId>,
     /// Among the hosts that fit, prefers these.
-    #[serde(default)]
     pub prefer_hosts: Vec<HostName>,
     /// Among the hosts that fit, prefers one without these VMs.
-    #[serde(default)]
     pub prefer_apart_from: Vec<VmId>,
     /// Among the hosts that fit, prefers one with these VMs.
-    #[serde(default)]
     pub prefer_together_with: Vec<VmId>,
 }
 

@@ -138,14 +138,13 @@ fn find_in_table(table: &str, local: &str, remote: &str) -> Option<ProcSocket> {
         let [_, from, to, _, _, _, _, user, _, inode, ..] = fields[..] else {
             return None;
         };
-        let is_match = from == local && to == remote && inode != "0";
-        let socket = || {
-            Some(ProcSocket {
-                uid: user.parse().ok()?,
-                inode: inode.parse().ok()?,
-            })
-        };
-        is_match.then(socket)?
+        if from != local || to != remote || inode == "0" {
+            return None;
+        }
+        Some(ProcSocket {
+            uid: user.parse().ok()?,
+            inode: inode.parse().ok()?,
+        })
     })
 }
 
