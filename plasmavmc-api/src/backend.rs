@@ -176,9 +176,19 @@ impl Backend {
         found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))
     }
 
+    /// [`Self::find_vm`] for a field that may be empty.
+    pub fn find_optional_vm(&self, view: &ClusterView, text: &str) -> Result<Option<VmId>, ApiError> {
+        (!text.is_empty()).then(|| self.find_vm(view, text)).transpose()
+    }
+
     /// Waits until the cache shows everything that was acknowledged before this call.
     pub async fn catch_up(&self) -> Result<(), ApiError> {
         Ok(self.store.catch_up().await?)
+    }
+
+    /// Catches up, unless the caller accepts stale data.
+    pub async fn catch_up_unless(&self, stale: bool) -> Result<(), ApiError> {
+        if stale { Ok(()) } else { self.catch_up().await }
     }
 
     /// [`Store::change`], for a decision that returns only a transaction. `None` changes nothing.
@@ -195,6 +205,11 @@ impl Backend {
         decide: impl Fn(&ClusterView) -> Result<(Option<Transaction>, T), ApiError> + Send,
     ) -> Result<T, ApiError> {
         self.store.change(move |view, _| decide(view)).await
+    }
+
+    /// Reads the cache as it is now; see [`Cache::read`].
+    pub fn read<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
+        self.cache.read(read)
     }
 
     /// Reads the cache, together with what is known of the hosts' heartbeats.
@@ -243,6 +258,12 @@ impl Backend {
         known.unwrap_or(Err(ApiError::HostRemoved(host)))
     }
 
+    /// `refusal` gets the limit per client.
+    fn permit(&self, pool: &PermitPool, refusal: fn(usize) -> ApiError) -> Result<ClientPermit, ApiError> {
+        pool.try_acquire(self.client)
+            .ok_or_else(|| refusal(pool.max_per_client()))
+    }
+
     /// A permit for one plan of an environment, valid until it is dropped.
     pub fn plan_permit(&self) -> Result<ClientPermit, ApiError> {
         self.plans.try_acquire(self.client).ok_or(ApiError::TooManyRequests)
@@ -250,33 +271,21 @@ impl Backend {
 
     /// A permit for one watch, valid until it is dropped.
     pub fn watch_permit(&self) -> Result<ClientPermit, ApiError> {
-        let limit = self.watches.max_per_client();
-        self.watches
-            .try_acquire(self.client)
-            .ok_or(ApiError::TooManyWatches { limit })
+        self.permit(&self.watches, |limit| ApiError::TooManyWatches { limit })
     }
 
     /// A permit for one console, valid until it is dropped.
     pub fn console_permit(&self) -> Result<ClientPermit, ApiError> {
-        let limit = self.consoles.max_per_client();
-        self.consoles
-            .try_acquire(self.client)
-            .ok_or(ApiError::TooManyConsoles { limit })
+        self.permit(&self.consoles, |limit| ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one program in a guest of this host. It grows with the output that the client has not read.
     pub fn output_permit(&self) -> Result<ClientPermit, ApiError> {
-        let limit = self.outputs.max_per_client();
-        self.outputs
-            .try_acquire(self.client)
-            .ok_or(ApiError::TooManyConsoles { limit })
+        self.permit(&self.outputs, |limit| ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one connection to a guest of this host, valid until it is dropped.
     pub fn connection_permit(&self) -> Result<ClientPermit, ApiError> {
-        let limit = self.connections.max_per_client();
-        self.connections
-            .try_acquire(self.client)
-            .ok_or(ApiError::TooManyConnections { limit })
+        self.permit(&self.connections, |limit| ApiError::TooManyConnections { limit })
     }
 }

@@ -96,7 +96,7 @@ impl VmLocation {
 
 /// Locates the VM that a client names, using only this server's cache.
 pub fn locate_cached(backend: &Backend, vm: &str, make_error: MakeError) -> Result<VmLocation, ApiError> {
-    backend.cache.read(|view| {
+    backend.read(|view| {
         let id = backend.find_vm(view, vm)?;
         let vm_view = view.vms.get(&id);
         let should_run = vm_view

@@ -1,7 +1,5 @@
 //! `plasmavmc.EventService`: streams events as they happen. core::events turns changes into text.
 
-use std::time::Duration;
-
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_core::events;
@@ -11,7 +9,7 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::WatchEventsRequest;
 use plasmavmc_proto::api::event_service_server::EventService;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{CacheChange, ChangeStream, ChangeStreamError, Entry, Key, task};
+use plasmavmc_store::{CacheChange, ChangeStream, Entry, Key, task};
 use plasmavmc_types::{HostId, Role, VmId};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -22,13 +20,12 @@ use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::{ApiError, RpcResult};
 use crate::permits::ClientPermit;
+use crate::subscriber::{ClientGone, Subscriber};
 use crate::visibility::VisibleVms;
-use crate::{Api, find_host, history};
+use crate::{Api, find_optional_host, history};
 
 /// How many events a slow client may lag behind.
 const QUEUE_DEPTH: usize = 1024;
-/// A client that reads nothing for this long counts as gone.
-const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ALL_CALLERS: &str = "*";
 
@@ -45,25 +42,14 @@ pub(super) async fn watch(
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;
     let (initial, changes) = backend.cache.read_and_subscribe(|view| {
-        let vm = match request.vm.as_str() {
-            "" => None,
-            vm => Some(backend.find_vm(view, vm)?),
-        };
-        let host = match request.host.as_str() {
-            "" => None,
-            host => Some(find_host(view, host)?),
-        };
+        let vm = backend.find_optional_vm(view, &request.vm)?;
+        let host = find_optional_host(view, &request.host)?;
         let calls = match request.by.as_str() {
             "" => Vec::new(),
             _ => audit_changes_after(view, request.from_revision),
         };
-        Ok::<_, ApiError>((
-            view.revision,
-            vm,
-            host,
-            calls,
-            VisibleVms::current(&backend.scope, view),
-        ))
+        let visible_vms = VisibleVms::current(&backend.scope, view);
+        Ok::<_, ApiError>((view.revision, vm, host, calls, visible_vms))
     });
     let (revision, vm, host, calls, visible_vms) = initial?;
     let past = match request.from_revision {
@@ -79,7 +65,7 @@ pub(super) async fn watch(
         host,
         caller_filter: request.by,
         sees_callers: role >= Role::Admin,
-        sender,
+        client: Subscriber(sender),
         permit,
     };
     // Changes contain whole specifications, so only their events are queued for the client.
@@ -114,25 +100,14 @@ struct EventStreamer {
     /// Only calls of this caller; empty: everything.
     caller_filter: String,
     sees_callers: bool,
-    sender: mpsc::Sender<EventResult>,
+    client: Subscriber<api::Event>,
     permit: ClientPermit,
 }
 
-/// The client has gone, or does not read.
-struct EventClientGone;
-
 impl EventStreamer {
     async fn run(self, past: Vec<api::Event>, changes: ChangeStream, visible_vms: VisibleVms) {
-        let error = tokio::select! {
-            () = self.sender.closed() => return,
-            () = self.backend.stop.cancelled() => ApiError::Stopping,
-            ended = self.stream(past, changes, visible_vms) => match ended {
-                Ok(error) => error,
-                Err(EventClientGone) => return,
-            },
-        };
-        // A client that has disconnected needs no reason.
-        let _ = self.sender.try_send(Err(error.into()));
+        let stream = self.stream(past, changes, visible_vms);
+        self.client.serve(&self.backend.stop, stream).await;
     }
 
     async fn stream(
@@ -140,7 +115,7 @@ impl EventStreamer {
         past: Vec<api::Event>,
         mut changes: ChangeStream,
         mut visible_vms: VisibleVms,
-    ) -> Result<ApiError, EventClientGone> {
+    ) -> Result<ApiError, ClientGone> {
         self.send(past).await?;
         loop {
             match changes.next().await {
@@ -152,14 +127,13 @@ impl EventStreamer {
                         .collect();
                     self.send(self.events(&batch, &times, &mut visible_vms)).await?;
                 }
-                Err(ChangeStreamError::Lagged { .. }) => return Ok(ApiError::FellBehind),
-                Err(ChangeStreamError::Stopped) => return Ok(ApiError::Stopping),
+                Err(error) => return Ok(error.into()),
             }
         }
     }
 
     fn events(&self, changes: &[CacheChange], at_ms: &[u64], visible_vms: &mut VisibleVms) -> Vec<api::Event> {
-        self.backend.cache.read(|view| {
+        self.backend.read(|view| {
             let (mut output, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
             for transaction in changes.chunk_by(|one, next| one.revision == next.revision) {
                 // Update visibility for the whole transaction first: the operation that creates a VM may come before
@@ -178,12 +152,9 @@ impl EventStreamer {
         })
     }
 
-    async fn send(&self, events: Vec<api::Event>) -> Result<(), EventClientGone> {
+    async fn send(&self, events: Vec<api::Event>) -> Result<(), ClientGone> {
         for event in events {
-            self.sender
-                .send_timeout(Ok(event), SEND_TIMEOUT)
-                .await
-                .map_err(|_| EventClientGone)?;
+            self.client.send(event).await?;
         }
         Ok(())
     }
@@ -223,20 +194,12 @@ fn vm_name(view: &ClusterView, change: &CacheChange, vm: Option<VmId>) -> String
     let Some(vm) = vm else {
         return String::new();
     };
-    match change.after.as_ref().or(change.before.as_ref()) {
-        Some(Entry::VmRecord(_, record)) => record.spec().name.to_string(),
-        Some(Entry::Operation(_, operation)) => operation
-            .task
-            .vm()
-            .map(|(_, name)| name.to_string())
-            .unwrap_or_default(),
-        _ => view
-            .vms
-            .get(&vm)
-            .and_then(|vm| vm.name())
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-    }
+    let name = match change.after.as_ref().or(change.before.as_ref()) {
+        Some(Entry::VmRecord(_, record)) => Some(&record.spec().name),
+        Some(Entry::Operation(_, operation)) => operation.task.vm().map(|(_, name)| name),
+        _ => view.vms.get(&vm).and_then(|vm| vm.name()),
+    };
+    name.map(ToString::to_string).unwrap_or_default()
 }
 
 /// When the change happened, if its value contains a time.
@@ -277,7 +240,7 @@ impl EventService for Api {
 
     async fn watch_events(&self, request: Request<WatchEventsRequest>) -> RpcResult<Self::WatchEventsStream> {
         let role = Caller::from_request(&request).role;
-        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let backend = self.client_backend(&request)?;
         let events = watch(backend, request.into_inner(), role).await?;
         Ok(Response::new(ReceiverStream::new(events).boxed()))
     }

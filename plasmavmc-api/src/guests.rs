@@ -73,8 +73,7 @@ macro_rules! on_its_host {
 /// The same for an answer that is a stream.
 macro_rules! streamed_from_its_host {
     ($self:ident, $request:ident, $call:ident) => {{
-        let (member, backend) = ($self.member()?, $self.backend(&$request)?);
-        let backend = backend.with_client($request.remote_addr());
+        let (member, backend) = ($self.member()?, $self.client_backend(&$request)?);
         let permit = backend.console_permit()?;
         let mut request = $request.into_inner();
         let location = locate_vm(&member, &backend, &request.id, no_connection).await?;
@@ -146,8 +145,7 @@ impl GuestService for Api {
         &self,
         request: Request<Streaming<WriteGuestFileRequest>>,
     ) -> RpcResult<WriteGuestFileResponse> {
-        let (member, backend) = (self.member()?, self.backend(&request)?);
-        let backend = backend.with_client(request.remote_addr());
+        let (member, backend) = (self.member()?, self.client_backend(&request)?);
         let _permit = backend.console_permit()?;
         let mut input = request.into_inner();
         let mut first = first_message(&mut input, |first| &first.id).await?;

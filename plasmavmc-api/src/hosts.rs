@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use plasmavmc_core::failover::protection::{FailoverOutcome, simulate_failure};
 use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::operations::plans;
-use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored, revision_of};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_core::vms::visible;
 use plasmavmc_proto::api;
@@ -26,9 +26,7 @@ use crate::workflow_call::WorkflowCall;
 use crate::{Api, LocalHost, find_host, show};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
-    if !stale {
-        backend.catch_up().await?;
-    }
+    backend.catch_up_unless(stale).await?;
     let mut hosts: Vec<api::Host> = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let ids = view.hosts.keys();
         ids.filter_map(|id| host_for_caller(backend, view, heartbeat_ages, *id))
@@ -149,20 +147,13 @@ pub(super) async fn set_mode(
     mode: HostMode,
     migrations: u8,
 ) -> Result<api::Host, ApiError> {
-    update_record(backend, host, |current| {
-        let next = current
-            .record
-            .value
-            .with_mode(mode)
-            .with_parallel_migrations(migrations);
-        let host = current.record.value.name().to_string();
-        match current.record.value.is_witness() && mode != HostMode::Active {
-            true => Err(ClusterError::HostIsWitness { host }.into()),
-            false => Ok(if mode == HostMode::Active {
-                next.with_departure(None)
-            } else {
-                next
-            }),
+    update_record(backend, host, |record, _| {
+        let next = record.with_mode(mode).with_parallel_migrations(migrations);
+        let host = record.name().to_string();
+        match mode {
+            HostMode::Active => Ok(next.with_departure(None)),
+            _ if record.is_witness() => Err(ClusterError::HostIsWitness { host }.into()),
+            _ => Ok(next),
         }
     })
     .await
@@ -220,16 +211,16 @@ pub(super) async fn prepare_shutdown(
         named => named.to_owned(),
     };
     let now_ms = wall_ms();
-    update_record(backend, &host, |current| {
-        let session = current.session.as_ref().filter(|session| session.value.is_open());
+    update_record(backend, &host, |record, session| {
+        let session = session.filter(|session| session.value.is_open());
         // A witness runs no VMs, and may shut down at any time.
-        if current.record.value.is_witness() {
-            return Ok(current.record.value.clone());
+        if record.is_witness() {
+            return Ok(record.clone());
         }
-        let host = current.record.value.name().to_string();
+        let host = record.name().to_string();
         let session = session.ok_or(ClusterError::HostOffline { host })?;
         let instance = session.value.instance;
-        let earlier = current.record.value.departure().filter(|it| it.instance == instance);
+        let earlier = record.departure().filter(|it| it.instance == instance);
         let migrate_until_ms = match earlier {
             _ if leaving == DeparturePolicy::Stay || migrate_ms == 0 => 0,
             // Guests that were already asked to power off must not get a new migration window.
@@ -242,38 +233,30 @@ pub(super) async fn prepare_shutdown(
             until_ms: now_ms.max(migrate_until_ms) + timeout_ms,
             migrate_until_ms,
         };
-        Ok(current.record.value.clone().with_departure(Some(departure)))
+        Ok(record.clone().with_departure(Some(departure)))
     })
     .await
-}
-
-/// The stored data of a host that belongs to the cluster.
-struct HostEntries {
-    record: Stored<HostRecord>,
-    session: Option<Stored<Session>>,
 }
 
 /// Writes a new record of a host, decided on its stored data.
 async fn update_record(
     backend: &Backend,
     host: &str,
-    next: impl Fn(&HostEntries) -> Result<HostRecord, ApiError> + Send + Sync,
+    next: impl Fn(&HostRecord, Option<&Stored<Session>>) -> Result<HostRecord, ApiError> + Send + Sync,
 ) -> Result<api::Host, ApiError> {
     backend
         .change(|view| {
             let id = find_host(view, host)?;
             let current = view.hosts.get(&id);
-            let record = current.and_then(|host| host.record.clone());
-            let current = HostEntries {
-                record: record.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?,
-                session: current.and_then(|host| host.session.clone()),
-            };
-            let next = next(&current)?;
+            let record = current.and_then(|host| host.record.as_ref());
+            let record = record.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
+            let session = current.and_then(|host| host.session.as_ref());
+            let next = next(&record.value, session)?;
             let write = Transaction::new()
-                .expect(Key::HostRecord(id), current.record.revision)
-                .expect(Key::Session(id), revision_of(current.session.as_ref()));
+                .expect(Key::HostRecord(id), record.revision)
+                .expect_seen(Key::Session(id), session);
             // A new revision makes the controller try the migrations again that have failed.
-            Ok((current.record.value != next || next.parallel_migrations() > 0).then(|| write.put(next)))
+            Ok((record.value != next || next.parallel_migrations() > 0).then(|| write.put(next)))
         })
         .await?;
     get_cached(backend, host)

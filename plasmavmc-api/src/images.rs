@@ -32,10 +32,8 @@ const MAX_FILE_NAME_BYTES: usize = 255;
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesResponse, ApiError> {
-    if !stale {
-        backend.catch_up().await?;
-    }
-    let images = backend.cache.read(|view| {
+    backend.catch_up_unless(stale).await?;
+    let images = backend.read(|view| {
         let images = view.images.values();
         // The temporary image of a clone would expose a disk of the source VM.
         let images = images.filter(|image| !(backend.scope.is_limited() && image.value.name.is_temporary()));
@@ -99,7 +97,7 @@ async fn forward<F>(
 where
     F: Future<Output = RpcResult<api::Operation>> + Send,
 {
-    let name = member.backend.cache.read(|view| view.host_name(host));
+    let name = member.backend.read(|view| view.host_name(host));
     member
         .call_host(host, None, PEER_TIMEOUT, call)
         .await
@@ -271,12 +269,9 @@ impl ImageService for Api {
         let mut request = request.into_inner();
         member.backend.catch_up().await?;
         let may_replace = |view: &ClusterView| check_may_replace(view, role, &request.name, request.replace);
-        member.backend.cache.read(may_replace)?;
+        member.backend.read(may_replace)?;
         // The server that has the disk does not know who asks, so it gets the id of a VM that the caller sees.
-        request.vm = backend
-            .cache
-            .read(|view| backend.find_vm(view, &request.vm))?
-            .to_string();
+        request.vm = backend.read(|view| backend.find_vm(view, &request.vm))?.to_string();
         parse_new_name(&request.name).map_err(ApiError::from)?;
         respond(create::dispatch(&member, &backend, request).await)
     }

@@ -5,6 +5,7 @@
 //!   error       every refusal, and the one table to gRPC;  one_line: text from callers, made fit to print
 //!   backend     the store, its cache, limits, and the VMs that the caller sees;  caller: how long the caller waits
 //!   visibility  which VMs a caller saw when, for streams
+//!   subscriber  the client of a stream of changes
 //!   requests    a repeated request gets the same answer as the first
 //!   vmids       which vmid a new VM gets
 //!   show        what clients see of VMs, hosts and operations
@@ -48,6 +49,7 @@ pub mod show;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulated;
 mod snapshots;
+mod subscriber;
 pub mod telemetry;
 pub mod transfer;
 pub mod upgrade;
@@ -144,7 +146,6 @@ impl Member {
         }
         let address = self
             .backend
-            .cache
             .read(|view| Some(peers::members(view).find(|(id, ..)| *id == host)?.2.clone()));
         let address = address.ok_or_else(|| Status::unavailable("the host has no cluster address"))?;
         peers::call(&self.tls.client_config, &address, timeout, call).await
@@ -152,7 +153,7 @@ impl Member {
 
     /// The client-facing addresses of all servers, this one first.
     pub fn server_addresses(&self) -> Vec<Address> {
-        self.backend.cache.read(|view| {
+        self.backend.read(|view| {
             let mut records: Vec<&HostRecord> = view.host_records().collect();
             records.sort_by_key(|record| record.id() != self.backend.host);
             let addresses = records.into_iter().flat_map(HostRecord::addresses);
@@ -233,6 +234,11 @@ impl Api {
         });
         Ok(backend.with_scope(caller::scope_of(request)).with_requester(requester))
     }
+
+    /// The same for a call that counts against the limits of its client.
+    fn client_backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
+        Ok(self.backend(request)?.with_client(request.remote_addr()))
+    }
 }
 
 /// Finds the host that a caller names, by id or name.
@@ -245,6 +251,11 @@ pub fn find_host(view: &ClusterView, text: &str) -> Result<HostId, ApiError> {
     by_id
         .or_else(|| view.host_named(text))
         .ok_or_else(|| ApiError::HostNotFound(text.to_owned()))
+}
+
+/// [`find_host`] for a field that may be empty.
+fn find_optional_host(view: &ClusterView, text: &str) -> Result<Option<HostId>, ApiError> {
+    (!text.is_empty()).then(|| find_host(view, text)).transpose()
 }
 
 #[cfg(test)]

@@ -60,11 +60,8 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
         "" => None,
         token => Some(parse_page_token(token)?),
     };
-    backend.cache.read(|view| {
-        let vm = match request.vm.as_str() {
-            "" => None,
-            vm => Some(backend.find_vm(view, vm)?),
-        };
+    backend.read(|view| {
+        let vm = backend.find_optional_vm(view, &request.vm)?;
         let matches_filter = |operation: &&Operation| {
             (request.include_ended || !operation.is_finished())
                 && before.is_none_or(|before| sort_key(operation) < before)
@@ -79,12 +76,9 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
             .collect();
         operations.sort_by_key(|operation| std::cmp::Reverse(sort_key(operation)));
         let size = usize::try_from(size).unwrap_or(usize::MAX);
-        let next_page_token = match operations.len() > size {
-            true => operations
-                .get(size - 1)
-                .map(|last| format!("{}.{}", last.created_at_ms, last.id))
-                .unwrap_or_default(),
-            false => String::new(),
+        let next_page_token = match operations.get(size - 1) {
+            Some(last) if operations.len() > size => format!("{}.{}", last.created_at_ms, last.id),
+            _ => String::new(),
         };
         operations.truncate(size);
         let operations = operations
@@ -181,7 +175,7 @@ pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<O
 }
 
 fn find(backend: &Backend, id: OperationId) -> Result<(u64, api::Operation), ApiError> {
-    let found = backend.cache.read(|view| changed_since(backend, view, id, 0));
+    let found = backend.read(|view| changed_since(backend, view, id, 0));
     found
         .unwrap_or(None)
         .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
@@ -257,7 +251,7 @@ impl OperationService for Api {
     type WatchOperationStream = BoxStream<'static, OperationUpdate>;
 
     async fn watch_operation(&self, request: Request<GetOperationRequest>) -> RpcResult<Self::WatchOperationStream> {
-        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let backend = self.client_backend(&request)?;
         let changes = watch(backend, &request.get_ref().id).await?;
         Ok(Response::new(ReceiverStream::new(changes).boxed()))
     }
@@ -273,9 +267,7 @@ pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Cal
     match timeout_at(caller.deadline, ended).await {
         Ok(ended) => ended?,
         Err(_) => {
-            let step = backend
-                .cache
-                .read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
+            let step = backend.read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
             let step = step.filter(|step| !step.is_empty());
             Err(ApiError::StillInProgress {
                 operation: id,

@@ -253,20 +253,12 @@ fn step(step: &OperationStep) -> api::OperationStep {
 }
 
 pub fn decision(decision: &Stored<Decision>) -> api::Decision {
-    let revision = decision.revision;
-    let Decision {
-        at_ms,
-        kind,
-        text,
-        evidence,
-        ..
-    } = decision.value.clone();
     api::Decision {
-        revision,
-        at_ms,
-        kind,
-        text,
-        evidence,
+        revision: decision.revision,
+        at_ms: decision.value.at_ms,
+        kind: decision.value.kind.clone(),
+        text: decision.value.text.clone(),
+        evidence: decision.value.evidence.clone(),
     }
 }
 
@@ -307,35 +299,31 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         ..api::Host::default()
     };
     if let Some(heartbeat) = heartbeat.as_ref().map(|heartbeat| &heartbeat.value) {
+        let facts = &heartbeat.facts;
         host.vcpus = heartbeat.capacity.vcpus;
         host.memory_mb = heartbeat.capacity.memory_mb;
         host.vms = heartbeat.usage.vms;
         host.vcpus_used = heartbeat.usage.vcpus;
         host.memory_used_mb = heartbeat.usage.memory_mb;
-        host.pools = heartbeat.facts.pools.iter().map(ToString::to_string).collect();
-        host.pool_places = heartbeat
-            .facts
+        host.pools = facts.pools.iter().map(ToString::to_string).collect();
+        host.pool_places = facts
             .pools
             .iter()
-            .map(|pool| host_pool(record.name(), &heartbeat.facts, pool))
+            .map(|pool| host_pool(record.name(), facts, pool))
             .collect();
-        host.shared_pools = heartbeat.facts.shared_pools.iter().map(ToString::to_string).collect();
-        host.bridges = heartbeat.facts.bridges.iter().map(ToString::to_string).collect();
+        host.shared_pools = facts.shared_pools.iter().map(ToString::to_string).collect();
+        host.bridges = facts.bridges.iter().map(ToString::to_string).collect();
         let is_here = |network: &&Stored<Network>| {
             let plugged = NicNetwork::Named(network.value.name.clone());
-            view.has_network(record.name(), &heartbeat.facts, &plugged)
+            view.has_network(record.name(), facts, &plugged)
         };
         let networks = view.networks.values().filter(is_here);
         host.networks = networks.map(|network| network.value.name.to_string()).collect();
-        host.accelerator = heartbeat.facts.accelerator.clone();
-        let model = heartbeat
-            .facts
-            .processor
-            .as_ref()
-            .and_then(|own| common_model(view, id, own));
+        host.accelerator = facts.accelerator.clone();
+        let model = facts.processor.as_ref().and_then(|own| common_model(view, id, own));
         host.cpu_model = model.map(ToString::to_string).unwrap_or_default();
-        host.version = heartbeat.facts.version.clone();
-        host.warnings = heartbeat.facts.warnings.clone();
+        host.version = facts.version.clone();
+        host.warnings = facts.warnings.clone();
     }
     Some(with_last_fence(view, id, host))
 }

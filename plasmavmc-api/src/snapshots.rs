@@ -13,7 +13,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::node::LayersRequest;
 use plasmavmc_store::peers;
-use plasmavmc_types::{Consistency, DiskTask, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
+use plasmavmc_types::{Consistency, DiskTask, ReplacedDisks, ShortName, Snapshot, VmId};
 use tonic::{Request, Response};
 
 use crate::backups::jobs::submit_for_vm;
@@ -40,7 +40,7 @@ fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
 
 /// Returns the name and the snapshots of each reachable host that has disks of the VM.
 async fn snapshots_by_host(member: &Member, vm: VmId) -> Vec<(String, Vec<String>)> {
-    let hosts: Vec<_> = member.backend.cache.read(|view| {
+    let hosts: Vec<_> = member.backend.read(|view| {
         let vm_view = view.vms.get(&vm);
         let has_replica = |host| {
             vm_view
@@ -56,13 +56,8 @@ async fn snapshots_by_host(member: &Member, vm: VmId) -> Vec<(String, Vec<String
     let calls = hosts.into_iter().map(|(name, address)| async move {
         let request = LayersRequest { vm: vm.to_string() };
         let call = |mut server: peers::NodeRpcClient| async move { server.list_layers(request).await };
-        Some((
-            name,
-            peers::call(&member.tls.client_config, &address, HOST_TIMEOUT, call)
-                .await
-                .ok()?
-                .snapshots,
-        ))
+        let layers = peers::call(&member.tls.client_config, &address, HOST_TIMEOUT, call).await;
+        Some((name, layers.ok()?.snapshots))
     });
     join_all(calls).await.into_iter().flatten().collect()
 }
@@ -87,15 +82,10 @@ impl SnapshotService for Api {
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> RpcResult<ListSnapshotsResponse> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let vm = backend
-            .cache
-            .read(|view| backend.find_vm(view, &request.get_ref().id))?;
-        let RestorePoints {
-            mut snapshots,
-            replaced,
-            ..
-        } = backend.cache.read(|view| snapshots::restore_points(view, vm));
-        snapshots.extend(replaced.as_ref().and_then(as_snapshot));
+        let vm = backend.read(|view| backend.find_vm(view, &request.get_ref().id))?;
+        let points = backend.read(|view| snapshots::restore_points(view, vm));
+        let mut snapshots = points.snapshots;
+        snapshots.extend(points.replaced.as_ref().and_then(as_snapshot));
         let holders = if snapshots.is_empty() {
             Vec::new()
         } else {

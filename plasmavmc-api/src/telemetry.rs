@@ -35,10 +35,7 @@ pub async fn fetch(member: &Member, backend: &Backend, request: &GetVmTelemetryR
 
 /// Returns the current resource usage of the VMs on all reachable hosts.
 pub async fn list_usage(member: &Member) -> VmUsages {
-    let hosts: Vec<HostId> = member
-        .backend
-        .cache
-        .read(|view| hosts(view).map(|(host, ..)| host).collect());
+    let hosts: Vec<HostId> = member.backend.read(|view| hosts(view).map(|(host, ..)| host).collect());
     let call = |mut server: NodeRpcClient| async move { server.list_usage(ListUsageRequest {}).await };
     let answers = join_all(
         hosts

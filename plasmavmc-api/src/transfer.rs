@@ -24,7 +24,7 @@ use crate::backups::rejection_error;
 use crate::backups::restore::new_record;
 use crate::error::RpcResult;
 use crate::vms::create::parse_new_vm;
-use crate::{Api, ApiError, Backend, find_host};
+use crate::{Api, ApiError, Backend, find_optional_host};
 
 /// A client may wait for another system to shut a VM down.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -41,12 +41,10 @@ pub fn client_disconnected() -> ApiError {
 }
 
 pub async fn next_message(input: &mut Streaming<ImportVmRequest>) -> Result<ImportVmRequest, ApiError> {
-    let message = timeout(IDLE_TIMEOUT, input.message()).await;
-    message
-        .ok()
-        .and_then(Result::ok)
-        .flatten()
-        .ok_or_else(client_disconnected)
+    match timeout(IDLE_TIMEOUT, input.message()).await {
+        Ok(Ok(Some(message))) => Ok(message),
+        _ => Err(client_disconnected()),
+    }
 }
 
 /// Validates the first message of an import and returns the record of the new VM.
@@ -61,12 +59,8 @@ pub fn admit_import(
         role: Role::Admin,
         voters,
     };
-    let (spec, number, _) = admitter.create(
-        view,
-        view,
-        vm,
-        parse_new_vm(view, &first.vm.clone().unwrap_or_default())?,
-    )?;
+    let new = parse_new_vm(view, &first.vm.clone().unwrap_or_default())?;
+    let (spec, number, _) = admitter.create(view, view, vm, new)?;
     let unfit = spec
         .disks
         .iter()
@@ -104,9 +98,7 @@ fn select_import_host(backend: &Backend, first: &ImportVmRequest) -> Result<Host
     let voters = *backend.voters.borrow();
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let record = admit_import(view, voters, parse_vm_id(first)?, first)?;
-        let only = (!first.host.is_empty())
-            .then(|| find_host(view, &first.host))
-            .transpose()?;
+        let only = find_optional_host(view, &first.host)?;
         Ok(restored::choose_host(view, heartbeat_ages, &record, only)?)
     })
 }
@@ -134,7 +126,7 @@ impl TransferService for Api {
     async fn export_vm(&self, request: Request<ExportVmRequest>) -> RpcResult<Self::ExportVmStream> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let (vm, host) = backend.cache.read(|view| {
+        let (vm, host) = backend.read(|view| {
             let vm = backend.find_vm(view, &request.get_ref().id)?;
             // Each export seals a layer, and none is merged until the last export has ended.
             backend.scope.require_no_disk_quota(view, "export the disks of a VM")?;

@@ -53,7 +53,7 @@ where
 {
     // The upgrade restarts this server too, and for a moment after that its cache is empty.
     place.backend.catch_up().await?;
-    let (host, address) = place.backend.cache.read(|view| {
+    let (host, address) = place.backend.read(|view| {
         let id = find_host(view, host)?;
         let found = peers::members(view).find(|(member, ..)| *member == id);
         let (_, name, address) = found.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
@@ -154,7 +154,7 @@ pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError>
         .status(request)
         .await?
         .into_inner();
-    let hosts: Vec<_> = member.backend.cache.read(|view| {
+    let hosts: Vec<_> = member.backend.read(|view| {
         peers::members(view)
             .map(|(host, _, address)| (host, address.clone()))
             .collect()

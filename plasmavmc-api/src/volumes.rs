@@ -13,13 +13,13 @@ use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,
 };
-use plasmavmc_store::peers::{call, hosts};
+use plasmavmc_store::peers::{NodeRpcClient, call, hosts};
 use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
 use tonic::{Code, Request, Response, Status};
 
 use crate::caller::scope_of;
 use crate::error::{ApiError, RpcResult, respond};
-use crate::{Api, Member, find_host};
+use crate::{Api, Member, find_optional_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,10 +33,7 @@ struct HostEndpoint {
 
 /// The hosts that may have volumes: this one, or all if none is named.
 fn host_endpoints(view: &ClusterView, host: &str) -> Result<Vec<HostEndpoint>, ApiError> {
-    let only = match host {
-        "" => None,
-        host => Some(find_host(view, host)?),
-    };
+    let only = find_optional_host(view, host)?;
     let selected = hosts(view).filter(|(id, ..)| only.is_none_or(|only| only == *id));
     let peers = selected.map(|(_, host, address)| HostEndpoint {
         host: host.to_string(),
@@ -50,25 +47,21 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
     backend.catch_up().await?;
     if !request.pool.is_empty() {
         let pool = PoolName::new(request.pool.as_str())?;
-        if !backend.cache.read(|view| pool_exists(view, &pool)) {
+        if !backend.read(|view| pool_exists(view, &pool)) {
             return Err(ApiError::PoolNotFound(pool));
         }
     }
-    let peers = backend.cache.read(|view| host_endpoints(view, &request.host))?;
+    let peers = backend.read(|view| host_endpoints(view, &request.host))?;
     let answers = peers.iter().map(|peer| {
         let request = request.clone();
-        call(
-            &member.tls.client_config,
-            &peer.address,
-            RESPONSE_TIMEOUT,
-            |mut server| async move { server.list_volumes(request).await },
-        )
+        let ask = |mut server: NodeRpcClient| async move { server.list_volumes(request).await };
+        call(&member.tls.client_config, &peer.address, RESPONSE_TIMEOUT, ask)
     });
     let answers = join_all(answers).await;
     // The records are read after the files: a file is created only after the record of its VM.
     backend.catch_up().await?;
     let mut listed = merge_listings(peers.into_iter().zip(answers));
-    backend.cache.read(|view| {
+    backend.read(|view| {
         let created_for = |volume: &PoolVolume| parse_volume_file(&volume.pool, &volume.name).map(|(_, vm)| vm);
         let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.can_see(view, vm));
         listed.volumes.retain(|volume| !scope.is_limited() || is_seen(volume));
@@ -142,18 +135,14 @@ pub fn parse_volume_file(pool: &str, file: &str) -> Option<(Volume, VmId)> {
 async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
     let backend = &member.backend;
     backend.catch_up().await?;
-    let peers = backend.cache.read(|view| {
+    let peers = backend.read(|view| {
         check_unused(view, &request)?;
         host_endpoints(view, "")
     })?;
     let answers = peers.iter().map(|peer| {
         let request = request.clone();
-        call(
-            &member.tls.client_config,
-            &peer.address,
-            RESPONSE_TIMEOUT,
-            |mut server| async move { server.delete_volume(request).await },
-        )
+        let ask = |mut server: NodeRpcClient| async move { server.delete_volume(request).await };
+        call(&member.tls.client_config, &peer.address, RESPONSE_TIMEOUT, ask)
     });
     let answers = join_all(answers).await;
     merge_delete_results(&request, peers.into_iter().zip(answers))

@@ -172,11 +172,7 @@ pub async fn set_password(
     }
     member.backend.catch_up().await?;
     let unknown = || ApiError::UserNotFound(name.clone());
-    let (name, user) = member
-        .backend
-        .cache
-        .read(|view| user_named(view, name))
-        .ok_or_else(unknown)?;
+    let (name, user) = member.backend.read(|view| user_named(view, name)).ok_or_else(unknown)?;
     if browser.is_some() && caller.name == name.as_str() && user.password_hash.is_some() {
         match passwords
             .check(request, name.as_str(), Some(&user), current_password)
@@ -277,7 +273,7 @@ pub async fn log_in(
     let secret_sha256 = Secret::from([for_page.reveal(), for_cookie.reveal()].concat()).hash();
     if code.is_empty() {
         member.backend.catch_up().await?;
-        let found = member.backend.cache.read(|view| user_named(view, name));
+        let found = member.backend.read(|view| user_named(view, name));
         let found = found.filter(|(_, user)| !user.is_expired(wall_ms()));
         passwords
             .check(request, name, found.as_ref().map(|(_, user)| user), password)

@@ -139,7 +139,7 @@ impl UserService for Api {
         let member = self.member()?;
         let backend = &member.backend;
         backend.catch_up().await?;
-        let users = backend.cache.read(|view| {
+        let users = backend.read(|view| {
             let users = view.users.iter();
             users.map(|(name, user)| user_to_api(name, &user.value)).collect()
         });
@@ -155,13 +155,13 @@ impl UserService for Api {
         let identity = request.extensions().get::<Identity>().ok_or(ApiError::NotLoggedIn)?;
         let only = match &identity.scope {
             Scope::All => None,
-            Scope::Limited { user, .. } => self.member()?.backend.cache.read(|view| {
+            Scope::Limited { user, .. } => self.member()?.backend.read(|view| {
                 let stored = view.users.get(user)?;
                 stored.value.only.as_ref().map(limits_to_api)
             }),
         };
         let has_password = self.member().is_ok_and(|member| {
-            member.backend.cache.read(|view| {
+            member.backend.read(|view| {
                 let user = UserName::new(identity.name.as_str())
                     .ok()
                     .and_then(|name| view.users.get(&name));

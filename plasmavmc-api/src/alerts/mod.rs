@@ -56,34 +56,19 @@ fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts
         }
         alerts.webhook = Some(webhook).filter(|webhook| !webhook.is_empty());
     }
-    if let Some(api::Mail {
-        server,
-        user,
-        mut password,
-        from,
-        to,
-    }) = request.mail
-    {
-        let same = alerts
-            .mail
-            .take()
-            .filter(|existing| existing.server == server && existing.user == user);
-        if let Some(existing) = same.filter(|_| password.is_empty()) {
-            password = existing.password;
-        }
-        alerts.mail = Some(MailConfig {
-            server,
-            user,
-            password,
-            from,
-            to,
-        })
-        .filter(|mail| !mail.server.is_empty());
+    if let Some(mail) = request.mail {
+        let is_same = |existing: &MailConfig| existing.server == mail.server && existing.user == mail.user;
+        let kept = alerts.mail.take().filter(is_same).filter(|_| mail.password.is_empty());
+        alerts.mail = (!mail.server.is_empty()).then_some(MailConfig {
+            server: mail.server,
+            user: mail.user,
+            password: kept.map_or(mail.password, |existing| existing.password),
+            from: mail.from,
+            to: mail.to,
+        });
     }
-    if let Some(Err((field, problem))) = alerts
-        .mail
-        .as_ref()
-        .map(|mail| prepare_mail(mail, &AlertMessage::default()))
+    if let Some(mail) = &alerts.mail
+        && let Err((field, problem)) = prepare_mail(mail, &AlertMessage::default())
     {
         return Err(ApiError::field(format!("mail.{field}"), problem));
     }
@@ -99,7 +84,7 @@ impl AlertService for Api {
     async fn get_alerts(&self, request: Request<GetAlertsRequest>) -> RpcResult<api::Alerts> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        Ok(Response::new(alerts_to_api(backend.cache.read(stored_config))))
+        Ok(Response::new(alerts_to_api(backend.read(stored_config))))
     }
 
     async fn set_alerts(&self, request: Request<SetAlertsRequest>) -> RpcResult<api::Alerts> {
@@ -115,20 +100,14 @@ impl AlertService for Api {
     async fn test_alerts(&self, request: Request<TestAlertsRequest>) -> RpcResult<TestAlertsResponse> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let (config, host) = backend
-            .cache
-            .read(|view| (stored_config(view), view.host_name(backend.host)));
+        let (config, host) = backend.read(|view| (stored_config(view), view.host_name(backend.host)));
         let firing = vec!["this is a test alert; no action is required".to_owned()];
-        let delivered = deliver(
-            self.member()?.local.clone(),
-            &config,
-            AlertMessage {
-                host,
-                firing,
-                resolved: Vec::new(),
-            },
-        )
-        .await;
+        let message = AlertMessage {
+            host,
+            firing,
+            resolved: Vec::new(),
+        };
+        let delivered = deliver(self.member()?.local.clone(), &config, message).await;
         let problem = match (delivered.any_delivered, delivered.problem.as_str()) {
             (true, "") => return Ok(Response::new(TestAlertsResponse {})),
             (false, "") => "no alert destination is configured: set a webhook or a mail server first".to_owned(),

@@ -20,9 +20,10 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
-use super::{format_mib, jobs, rejection_error, settings, targets};
+use super::{failed_precondition, format_mib, jobs, rejection_error, settings, targets};
 use crate::requests::IdempotencyKey;
-use crate::{ApiError, Backend, LocalHost, find_host};
+use crate::vms::vm_record;
+use crate::{ApiError, Backend, LocalHost, find_optional_host};
 
 /// The metadata of a backup, without disk contents.
 pub async fn describe(
@@ -32,7 +33,7 @@ pub async fn describe(
     id: &str,
 ) -> Result<(ShortName, BackupManifest), ApiError> {
     backend.catch_up().await?;
-    let (target, _) = backend.cache.read(|view| targets::find(view, target))?;
+    let (target, _) = backend.read(|view| targets::find(view, target))?;
     if id.is_empty() {
         return Err(rejection_error(
             Code::NotFound,
@@ -43,7 +44,7 @@ pub async fn describe(
     let mut saved = host
         .describe_backup(&targets::repository(backend, &target)?, id.to_owned())
         .await?;
-    saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
+    saved.backup.vm = backend.read(|view| restored::current_id(view, saved.backup.vm));
     Ok((target, saved))
 }
 
@@ -136,7 +137,7 @@ pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result
             let message = format!(
                 "the backup contains disk {name} ({size}), which VM {vm} no longer has: restore the backup as a new VM"
             );
-            Err(rejection_error(Code::FailedPrecondition, "DISKS_DIFFER", message))
+            Err(failed_precondition("DISKS_DIFFER", message))
         }
     }
 }
@@ -151,18 +152,11 @@ pub async fn begin(
     if request.temporary && request.new_name.is_empty() {
         return Err(ApiError::field("new_name", "is required for a temporary VM"));
     }
-    let (new_id, heartbeat_ages) = (
-        VmId::from_uuid(Uuid::new_v4()),
-        backend.read_with_heartbeats(|_, heartbeat_ages| heartbeat_ages.clone()),
-    );
+    let new_id = VmId::from_uuid(Uuid::new_v4());
+    let heartbeat_ages = backend.read_with_heartbeats(|_, heartbeat_ages| heartbeat_ages.clone());
     let choose = |view: &ClusterView| {
         let (target, backup, old_id) = (target.clone(), saved.backup.id.clone(), saved.backup.vm);
-        let old = view
-            .vms
-            .get(&old_id)
-            .and_then(|vm| vm.record.as_ref())
-            .map(|record| &record.value);
-        let (vm, name, purpose) = match old {
+        let (vm, name, purpose) = match vm_record(view, old_id).ok() {
             _ if request.temporary => (new_id, VmName::new(request.new_name.as_str())?, RestoreMode::Open),
             _ if !request.new_name.is_empty() => (new_id, VmName::new(request.new_name.as_str())?, RestoreMode::Copy),
             None => (old_id, VmName::new(saved.backup.name.as_str())?, RestoreMode::Original),
@@ -172,10 +166,8 @@ pub async fn begin(
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
                     check_disks_fit(&VmDisks::resolve(view, old_id)?, &saved)?;
-                    return Ok((
-                        jobs::disk_task(view, old_id, DiskTask::Restore { target, backup })?,
-                        backend.host,
-                    ));
+                    let task = jobs::disk_task(view, old_id, DiskTask::Restore { target, backup })?;
+                    return Ok((task, backend.host));
                 }
                 (new_id, old.spec().name.clone(), RestoreMode::Original)
             }
@@ -194,13 +186,9 @@ pub async fn begin(
         let (record, _) = VmRestore::new((vm, &name), purpose)
             .with_predecessor(predecessor.as_ref())
             .record(view, &saved)?;
-        let only = (!request.host.is_empty())
-            .then(|| find_host(view, &request.host))
-            .transpose()?;
-        Ok((
-            Task::Disks { vm, name, work },
-            restored::choose_host(view, &heartbeat_ages, &record, only)?,
-        ))
+        let only = find_optional_host(view, &request.host)?;
+        let host = restored::choose_host(view, &heartbeat_ages, &record, only)?;
+        Ok((Task::Disks { vm, name, work }, host))
     };
     jobs::submit(backend, &key, choose).await
 }
@@ -255,6 +243,6 @@ pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<L
     states.remove(target).and_then(|state| state.last).ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("VM {vm} has no backup in {target} yet: create one first");
-        rejection_error(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
+        failed_precondition("BACKUP_NOT_FOUND", message)
     })
 }

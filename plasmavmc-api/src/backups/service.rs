@@ -44,20 +44,18 @@ pub fn edit_state(
 /// The backups in a target, oldest first.
 pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
     backend.catch_up().await?;
-    let (name, target) = backend.cache.read(|view| targets::find(view, target))?;
+    let (name, target) = backend.read(|view| targets::find(view, target))?;
     let mut backups = host.list_backups(&target.repository).await?;
     for backup in &mut backups {
-        backup.vm = backend.cache.read(|view| restored::current_id(view, backup.vm));
+        backup.vm = backend.read(|view| restored::current_id(view, backup.vm));
     }
     Ok((name, backups))
 }
 
 fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
-    let (vm, plans, mut states) = (
-        record.id(),
-        backups::plans_of(view, record),
-        snapshots::restore_points(view, record.id()).backups,
-    );
+    let vm = record.id();
+    let plans = backups::plans_of(view, record);
+    let mut states = snapshots::restore_points(view, vm).backups;
     let blank = api::BackupState {
         vm_id: vm.to_string(),
         vm_name: record.spec().name.to_string(),
@@ -100,7 +98,7 @@ impl Api {
     ) -> RpcResult<BackupSettings> {
         let backend = &self.member()?.backend;
         backend.change(|view| decide(view).map(Some)).await?;
-        Ok(Response::new(backend.cache.read(targets::settings)))
+        Ok(Response::new(backend.read(targets::settings)))
     }
 }
 
@@ -114,7 +112,7 @@ impl BackupService for Api {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
         self.change_backup_settings(|view| targets::confirm_key(view, name, key))
             .await?;
-        let (name, target) = self.member()?.backend.cache.read(|view| targets::find(view, name))?;
+        let (name, target) = self.member()?.backend.read(|view| targets::find(view, name))?;
         Ok(Response::new(targets::target_to_api(&name, &target)))
     }
 
@@ -154,7 +152,7 @@ impl BackupService for Api {
             return Err(ApiError::from(Rejection::needs_full_view("view backup targets and plans")).into());
         }
         backend.catch_up().await?;
-        Ok(Response::new(backend.cache.read(targets::settings)))
+        Ok(Response::new(backend.read(targets::settings)))
     }
 
     async fn list_backup_states(
@@ -163,8 +161,8 @@ impl BackupService for Api {
     ) -> RpcResult<ListBackupStatesResponse> {
         let (backend, id) = (self.backend(&request)?, &request.get_ref().id);
         backend.catch_up().await?;
-        let mut states: Vec<api::BackupState> = backend.cache.read(|view| {
-            let only = (!id.is_empty()).then(|| backend.find_vm(view, id)).transpose()?;
+        let mut states: Vec<api::BackupState> = backend.read(|view| {
+            let only = backend.find_optional_vm(view, id)?;
             let matches_filter = |record: &&VmRecord| {
                 let is_visible =
                     backend.scope.can_see(view, record.id()) && only.is_none_or(|only| only == record.id());
@@ -196,7 +194,7 @@ impl BackupService for Api {
     async fn list_backups(&self, request: Request<ListBackupsRequest>) -> RpcResult<ListBackupsResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let (target, mut backups) = list(&*self.member()?.local, &backend, &request.target).await?;
-        backend.cache.read(|view| {
+        backend.read(|view| {
             let id = request.id.as_str();
             let known = backend.find_vm(view, id).ok();
             // Also those of an earlier VM with this name.
@@ -257,13 +255,7 @@ impl BackupService for Api {
     }
 
     async fn restore_settings(&self, request: Request<RestoreSettingsRequest>) -> RpcResult<RestoreSettingsResponse> {
-        respond(
-            settings::restore(
-                &*self.member()?.local,
-                &self.backend(&request)?,
-                &request.get_ref().name,
-            )
-            .await,
-        )
+        let backend = self.backend(&request)?;
+        respond(settings::restore(&*self.member()?.local, &backend, &request.get_ref().name).await)
     }
 }

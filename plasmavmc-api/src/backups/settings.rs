@@ -14,9 +14,10 @@ use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
 use plasmavmc_types::{BackupManifest, DesiredPower, Network, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
-use super::rejection_error;
 use super::restore::{describe, new_record};
 use super::service::list;
+use super::{failed_precondition, rejection_error, unchanged};
+use crate::vms::vm_record;
 use crate::{ApiError, Backend, LocalHost};
 
 const VM_FILE: &str = "vm.json";
@@ -25,11 +26,7 @@ const CLUSTER_FILE: &str = "cluster.json";
 
 /// The files that describe a VM, whose disks were sealed with this specification, and its cluster.
 pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Vec<u8>); 2], ApiError> {
-    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-    let record = record
-        .ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?
-        .value
-        .with_spec(spec.clone())?;
+    let record = vm_record(view, vm)?.with_spec(spec.clone())?;
     let vms = view
         .vm_records()
         .filter(|record| !record.is_deleted() && !backups::is_temporary(record));
@@ -50,27 +47,14 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     };
     let values: BTreeMap<String, Value> = keys.filter_map(value).collect();
     let internal = |error: serde_json::Error| ApiError::Internal(error.to_string());
-    Ok([
-        (
-            VM_FILE.to_owned(),
-            serde_json::to_vec_pretty(&record).map_err(internal)?,
-        ),
-        (
-            CLUSTER_FILE.to_owned(),
-            serde_json::to_vec_pretty(&values).map_err(internal)?,
-        ),
-    ])
+    let vm_file = serde_json::to_vec_pretty(&record).map_err(internal)?;
+    let cluster_file = serde_json::to_vec_pretty(&values).map_err(internal)?;
+    Ok([(VM_FILE.to_owned(), vm_file), (CLUSTER_FILE.to_owned(), cluster_file)])
 }
 
 fn parse_file<T: serde::de::DeserializeOwned>(saved: &BackupManifest, file: &str) -> Result<T, ApiError> {
     let bytes = saved.files.get(file).map(Vec::as_slice).unwrap_or_default();
-    serde_json::from_slice(bytes).map_err(|error| {
-        rejection_error(
-            Code::FailedPrecondition,
-            "REPOSITORY_DAMAGED",
-            format!("{file}: {error}"),
-        )
-    })
+    serde_json::from_slice(bytes).map_err(|error| failed_precondition("REPOSITORY_DAMAGED", format!("{file}: {error}")))
 }
 
 pub fn saved_record(saved: &BackupManifest) -> Result<VmRecord, ApiError> {
@@ -105,16 +89,13 @@ pub async fn restore(
         match entry {
             Entry::VmRecord(vm, record) if !record.spec().own_volumes().is_empty() => {
                 let newest = all.iter().rfind(|backup| backup.vm == vm);
-                answer.vms.extend(
-                    backend
-                        .cache
-                        .read(|view| !view.vms.contains_key(&vm))
-                        .then(|| MissingVm {
-                            name: record.spec().name.to_string(),
-                            backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
-                            was_on: record.power() == DesiredPower::On,
-                        }),
-                );
+                if backend.read(|view| !view.vms.contains_key(&vm)) {
+                    answer.vms.push(MissingVm {
+                        name: record.spec().name.to_string(),
+                        backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
+                        was_on: record.power() == DesiredPower::On,
+                    });
+                }
             }
             Entry::BackupPlan(name, plan) if plan.target != target => skipped_plans.push((name, plan)),
             entry => match backend.change_returning(|view| restore_entry(view, &entry)).await {
@@ -136,11 +117,6 @@ pub async fn restore(
 fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option<String>), ApiError> {
     let (key, write) = (entry.key(), Transaction::new());
     let exists = view.get(&key).is_some();
-    let replace = |entry: Entry| {
-        Transaction::new()
-            .expect(key.clone(), view.revision_of(&key))
-            .put(entry)
-    };
     let (write, what) = match entry {
         Entry::Config(_, old) => {
             let mut config = view.settings();
@@ -148,7 +124,7 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
                 return Ok((None, None));
             }
             config.ssh_keys.clone_from(&old.ssh_keys);
-            (replace(config.into()), "the SSH keys for new VMs".to_owned())
+            (unchanged(view, &key).put(config), "the SSH keys for new VMs".to_owned())
         }
         Entry::Network(name, network) => {
             let Some(write) = restore_network(view, network)? else {
@@ -167,13 +143,9 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
             ));
         }
         Entry::VmRecord(vm, old) => {
-            let spec = restored::adapt_spec(
-                view,
-                (old.spec(), &Default::default()),
-                (*vm, &old.spec().name),
-                RestoreMode::Original,
-            )?
-            .spec;
+            let identity = (*vm, &old.spec().name);
+            let spec =
+                restored::adapt_spec(view, (old.spec(), &Default::default()), identity, RestoreMode::Original)?.spec;
             // The old cluster may still write to files that are named by path.
             let (power, what) = match spec.writable_disks().next() {
                 Some(_) => (
@@ -219,15 +191,10 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
         })
     };
     match others.find(collides) {
-        Some(other) => Err(rejection_error(
-            Code::FailedPrecondition,
+        Some(other) => Err(failed_precondition(
             "NETWORK_COLLIDES",
             format!("conflicts with network {}", other.name),
         )),
-        None => Ok(Some(
-            Transaction::new()
-                .expect(key.clone(), view.revision_of(&key))
-                .put(network.clone()),
-        )),
+        None => Ok(Some(unchanged(view, &key).put(network.clone()))),
     }
 }

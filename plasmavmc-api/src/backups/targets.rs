@@ -15,7 +15,7 @@ use plasmavmc_types::{
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::{parse_name, rejection_error};
+use super::{failed_precondition, parse_name, rejection_error, unchanged};
 use crate::{ApiError, Backend, LocalHost};
 
 /// 190 bits.
@@ -42,7 +42,7 @@ pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget),
 }
 
 pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, ApiError> {
-    Ok(backend.cache.read(|view| find(view, target.as_str()))?.1.repository)
+    Ok(backend.read(|view| find(view, target.as_str()))?.1.repository)
 }
 
 pub fn target_to_api(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
@@ -110,12 +110,12 @@ pub async fn add(
         Some(existing) if existing.value.repository.key != repository.key => {
             let message =
                 format!("backup target {name} already exists: choose another name, or specify its key to update it");
-            Err(rejection_error(Code::FailedPrecondition, "TARGET_EXISTS", message))
+            Err(failed_precondition("TARGET_EXISTS", message))
         }
         existing => Ok(existing.map(|existing| existing.revision)),
     };
     backend.catch_up().await?;
-    let is_new = backend.cache.read(check)?.is_none();
+    let is_new = backend.read(check)?.is_none();
     open_or_create(host, &repository, is_given).await?;
     let stale = |view: &ClusterView| -> Vec<VmId> {
         let vms = view.vms.keys().copied();
@@ -123,7 +123,7 @@ pub async fn add(
             .collect()
     };
     // An earlier target of this name may have been another repository.
-    for vm in backend.cache.read(stale) {
+    for vm in backend.read(stale) {
         backend
             .change(|view| Ok(snapshots::edit(view, vm, |points| drop(points.backups.remove(&name)))))
             .await?;
@@ -160,7 +160,7 @@ async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: 
                 "a repository already exists at {}: specify its key",
                 repository.redacted_url()
             );
-            Err(rejection_error(Code::FailedPrecondition, "WRONG_KEY", message))
+            Err(failed_precondition("WRONG_KEY", message))
         }
         opened => opened,
     }
@@ -172,11 +172,7 @@ pub fn confirm_key(view: &ClusterView, name: &str, key: &str) -> Result<Transact
         true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
             target.is_key_confirmed = true
         })),
-        false => Err(rejection_error(
-            Code::FailedPrecondition,
-            "WRONG_KEY",
-            "wrong key for the repository".to_owned(),
-        )),
+        false => Err(failed_precondition("WRONG_KEY", "wrong key for the repository")),
     }
 }
 
@@ -190,13 +186,11 @@ pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
         }
         None => return Ok(delete(view, Key::BackupTarget(name))),
     };
-    Err(rejection_error(Code::FailedPrecondition, "TARGET_IN_USE", why))
+    Err(failed_precondition("TARGET_IN_USE", why))
 }
 
 fn delete(view: &ClusterView, key: Key) -> Transaction {
-    Transaction::new()
-        .expect(key.clone(), view.revision_of(&key))
-        .delete(key)
+    unchanged(view, &key).delete(key)
 }
 
 pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Transaction, ApiError> {

@@ -23,7 +23,7 @@ use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation};
-use plasmavmc_types::{Environment, EnvironmentObject, OperationId, Role, ShortName, Task};
+use plasmavmc_types::{Environment, EnvironmentObject, Role, ShortName, Task};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -74,7 +74,6 @@ pub async fn apply(
     let running = begin(&backend, &plan, &caller.name).await?;
     let id = running.id;
     let run = ApplyRun {
-        id,
         running,
         name: plan.name,
         role: caller.role,
@@ -102,10 +101,7 @@ fn title(change: &RenderedChange) -> String {
 
 /// Stores the operation and the objects that it is about to create, so that none is orphaned if this server dies.
 async fn begin(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<RunningOperation, ApiError> {
-    if backend
-        .cache
-        .read(|view| view.hosts.get(&backend.host).is_some_and(|host| host.is_witness()))
-    {
+    if backend.read(|view| view.hosts.get(&backend.host).is_some_and(|host| host.is_witness())) {
         return Err(ApiError::Witness);
     }
     let begins = backend.engine.begin(|view, id| {
@@ -179,7 +175,6 @@ fn belongs_to_others(view: &ClusterView, scope: &Scope, existing: &Environment) 
 
 /// The work on one environment.
 struct ApplyRun {
-    id: OperationId,
     running: RunningOperation,
     name: ShortName,
     role: Role,
@@ -264,10 +259,7 @@ impl ApplyRun {
         self.progress.report(index, State::Running, "");
         let outcome = match &change.action {
             ApiAction::RunScript(script) => self.run_script(index, script).await,
-            work => self
-                .execute_action(index, work)
-                .await
-                .map_err(|status| (status, String::new())),
+            work => self.execute_action(index, work).await.map_err(scripts::without_output),
         };
         match outcome {
             Ok(text) => self.progress.report(index, State::Done, text),

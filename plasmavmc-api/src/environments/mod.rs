@@ -36,7 +36,7 @@ use crate::vms::service::redact_spec;
 
 pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, ApiError> {
     backend.catch_up().await?;
-    let environments = backend.cache.read(|view| {
+    let environments = backend.read(|view| {
         let environments = view.environments.values();
         environments
             .filter_map(|stored| environment_to_api(&backend.scope, view, &stored.value))
@@ -134,8 +134,7 @@ impl Api {
 #[tonic::async_trait]
 impl EnvironmentService for Api {
     async fn plan_environment(&self, request: Request<PlanEnvironmentRequest>) -> RpcResult<EnvironmentPlan> {
-        let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
-        let backend = backend.with_client(request.remote_addr());
+        let (backend, effects) = (self.client_backend(&request)?, self.effects_for(&request)?);
         respond(preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await)
     }
 
@@ -145,8 +144,7 @@ impl EnvironmentService for Api {
         &self,
         request: Request<ApplyEnvironmentRequest>,
     ) -> RpcResult<Self::ApplyEnvironmentStream> {
-        let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
-        let backend = backend.with_client(request.remote_addr());
+        let (backend, effects) = (self.client_backend(&request)?, self.effects_for(&request)?);
         let caller = effects.identity.clone();
         respond(apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await)
     }

@@ -8,6 +8,7 @@ mod environments;
 pub use environments::EnvironmentError;
 
 use plasmavmc_core::admission::AdmissionError;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::one_line::one_line;
-use plasmavmc_store::{StoreError, WriteError};
+use plasmavmc_store::{ChangeStreamError, StoreError, WriteError};
 
 /// The longest sentence of an error, and the longest description of one field. They travel in headers, of which many
 /// clients accept no more than 16 KiB.
@@ -555,23 +556,15 @@ impl From<ApiError> for Status {
         if let ApiError::Forwarded(refusal, details) = &error {
             return Status::with_details(code, &refusal.message, details.clone());
         }
-        let mut details = ErrorDetails::with_error_info(
-            reason,
-            DOMAIN,
-            error
-                .metadata()
-                .into_iter()
-                .collect::<std::collections::HashMap<_, _>>(),
-        );
+        let metadata: HashMap<_, _> = error.metadata().into_iter().collect();
+        let mut details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
         if matches!(error, ApiError::Starting) {
             details.set_retry_info(Some(STARTUP_RETRY_DELAY));
         }
         let mut remaining = MAX_VIOLATIONS_BYTES;
         for (field, problem) in error.violations() {
-            let (field, problem) = (
-                one_line(&field, MAX_MESSAGE_BYTES),
-                one_line(&problem, MAX_MESSAGE_BYTES),
-            );
+            let field = one_line(&field, MAX_MESSAGE_BYTES);
+            let problem = one_line(&problem, MAX_MESSAGE_BYTES);
             remaining = remaining.saturating_sub(field.len() + problem.len());
             if remaining == 0 {
                 break;
@@ -641,6 +634,15 @@ impl ApiError {
                 message: format!("host {host}: {message}"),
             },
             answered => answered,
+        }
+    }
+}
+
+impl From<ChangeStreamError> for ApiError {
+    fn from(error: ChangeStreamError) -> Self {
+        match error {
+            ChangeStreamError::Lagged { .. } => ApiError::FellBehind,
+            ChangeStreamError::Stopped => ApiError::Stopping,
         }
     }
 }

@@ -10,15 +10,13 @@ use super::forward;
 use crate::Member;
 use crate::backend::Backend;
 use crate::error::ApiError;
+use crate::vms::vm_record;
 
 pub fn find_source(backend: &Backend, request: &CreateImageRequest) -> Result<SourceDisk, ApiError> {
-    backend.cache.read(|view| {
+    backend.read(|view| {
         let vm = backend.find_vm(view, &request.vm)?;
-        let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-        let (requested, current) = (
-            request.generation,
-            record.map_or(0, |record| record.value.generation().get()),
-        );
+        let requested = request.generation;
+        let current = vm_record(view, vm).map_or(0, |record| record.generation().get());
         if requested != 0 && requested != current {
             return Err(Rejection::stale_generation(requested, current).into());
         }

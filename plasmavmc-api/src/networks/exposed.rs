@@ -77,7 +77,7 @@ impl PortForwarder {
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
             revision.borrow_and_update();
-            let desired = self.member.backend.cache.read(targets);
+            let desired = self.member.backend.read(targets);
             if desired != applied || retry.is_some_and(|retry| Instant::now() >= retry) {
                 let warnings = self.apply(&desired).await;
                 retry = (!warnings.is_empty()).then(|| Instant::now() + BIND_RETRY_INTERVAL);
@@ -113,7 +113,7 @@ impl PortForwarder {
                     self.open.insert(*number, PortListener { target: *target, task });
                 }
                 Err(error) => {
-                    let vm = self.member.backend.cache.read(|view| view.vm_name(target.vm));
+                    let vm = self.member.backend.read(|view| view.vm_name(target.vm));
                     warnings.push(format!("cannot forward port {number} to VM {vm} on this host: {error}"));
                 }
             }

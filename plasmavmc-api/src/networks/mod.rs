@@ -22,10 +22,8 @@ use crate::backend::Backend;
 use crate::error::{ApiError, RpcResult, respond};
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListNetworksResponse, ApiError> {
-    if !stale {
-        backend.catch_up().await?;
-    }
-    let networks = backend.cache.read(|view| {
+    backend.catch_up_unless(stale).await?;
+    let networks = backend.read(|view| {
         let networks = view.networks.values();
         networks.map(|network| network_to_api(view, &network.value)).collect()
     });
@@ -107,7 +105,7 @@ pub(super) fn update_request(old: &api::Network, new: &api::Network) -> UpdateNe
 }
 
 fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
-    backend.cache.read(|view| {
+    backend.read(|view| {
         let network = view.networks.get(name)?;
         Some(network_to_api(view, &network.value))
     })

@@ -8,8 +8,7 @@ use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_core::vms::lifecycle::rejection;
-use plasmavmc_core::vms::lifecycle::{Rejection, admit, admit_delete};
+use plasmavmc_core::vms::lifecycle::{Rejection, admit, admit_delete, rejection};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
@@ -66,6 +65,11 @@ impl VmActionRequest {
             wait,
             job: None,
         }
+    }
+
+    /// An action with the default timeout, for a caller that follows the operation itself.
+    pub fn for_vm(vm: VmId, kind: OperationKind) -> Self {
+        Self::new(vm.to_string(), kind, false, 0)
     }
 
     fn migration(
@@ -150,12 +154,8 @@ pub fn decide(
     let now_ms = wall_ms();
     if order.is_cold {
         let request = order.migration(view, id, operation)?;
-        return Ok(plan::migrate_cold(
-            &backend.scope.redacted_view(view),
-            heartbeat_ages,
-            request,
-            now_ms,
-        )?);
+        let visible = backend.scope.redacted_view(view);
+        return Ok(plan::migrate_cold(&visible, heartbeat_ages, request, now_ms)?);
     }
     let not_found = || ApiError::VmNotFound(order.vm.clone());
     let vm = view.vms.get(&id).ok_or_else(not_found)?;
@@ -179,11 +179,8 @@ pub fn decide(
     let mut migration = None;
     if order.kind == OperationKind::Migrate {
         let request = order.migration(view, id, operation)?;
-        let prepared = migration.insert(migration::prepare(
-            &backend.scope.redacted_view(view),
-            heartbeat_ages,
-            request,
-        )?);
+        let visible = backend.scope.redacted_view(view);
+        let prepared = migration.insert(migration::prepare(&visible, heartbeat_ages, request)?);
         admission.step = migration::first_step(view, id, prepared);
     }
     let mut operation = admission.operation(operation, order.kind, id, record.spec().name.clone(), now_ms);

@@ -31,7 +31,6 @@ pub async fn create(
     let idempotency_key = create::idempotency_key(&request)?;
     backend.catch_up().await?;
     let is_repeated = backend
-        .cache
         .read(|view| idempotency_key.previous_request(view, &backend.scope))?
         .is_some();
     let missing = if is_repeated {
@@ -60,15 +59,11 @@ pub async fn create(
         Ok((Some(idempotency_key.record(write, vm, Some(id))), id))
     });
     let operation = submitted.await?;
-    let get = || {
-        read::get(
-            backend,
-            api::GetVmRequest {
-                id: vm.to_string(),
-                stale: true,
-            },
-        )
+    let query = api::GetVmRequest {
+        id: vm.to_string(),
+        stale: true,
     };
+    let get = || read::get(backend, query.clone());
     // If there is no VM, the operation has ended and says why.
     if request.wait || get().await.is_err() {
         wait_for_success(backend, operation, caller).await?;
@@ -87,7 +82,7 @@ fn missing_images(
         let location = disk.location.as_ref().and_then(|it| it.location.as_ref());
         // The checks of the request report all other cases.
         if let (Ok(name), Some(Location::Volume(volume))) = (ImageName::new(disk.image.as_str()), location)
-            && !member.backend.cache.read(|view| view.images.contains_key(&name))
+            && !member.backend.read(|view| view.images.contains_key(&name))
         {
             let pull = api::PullImageRequest {
                 name: disk.image.clone(),
@@ -110,23 +105,17 @@ fn plan(
     missing: &[(Image, PoolName)],
 ) -> Workflow {
     for (image, pool) in missing {
-        items.then(
-            &image.name,
-            WorkAction::PullImage {
-                image: image.name.clone(),
-                pool: pool.clone(),
-            },
-        );
+        let pull = WorkAction::PullImage {
+            image: image.name.clone(),
+            pool: pool.clone(),
+        };
+        items.then(&image.name, pull);
     }
-    let operation = items
-        .then(
-            &request.name,
-            WorkAction::CreateVm {
-                vm,
-                request: BASE64_STANDARD.encode(request.encode_to_vec()),
-            },
-        )
-        .id;
+    let create = WorkAction::CreateVm {
+        vm,
+        request: BASE64_STANDARD.encode(request.encode_to_vec()),
+    };
+    let operation = items.then(&request.name, create).id;
     items.then(&request.name, WorkAction::Await { operation });
     items.build(WorkflowKind::Lifecycle(OperationKind::Create), &request.name, 1)
 }

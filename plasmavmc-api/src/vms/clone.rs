@@ -10,13 +10,14 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_store::new_operation_id;
 use plasmavmc_types::{
-    Disk, DiskLocation, Image, ImageName, Role, ShortName, Validator, VmId, VmName, VmRecord, VmSpec, Volume, Workflow,
+    Disk, DiskLocation, Image, ImageName, Role, ShortName, Validator, VmId, VmName, VmSpec, Volume, Workflow,
 };
 use prost::Message;
 use uuid::Uuid;
 
 use super::create::VmCreation;
 use super::images::image_location;
+use super::vm_record;
 use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::images::ExpectedImage;
@@ -54,11 +55,6 @@ pub fn plan(
         .scope
         .check_clones(view, vm, record.spec(), names.len() as u64)?;
     Ok(plans::clone(items, view, record, &names, request.powered_off)?)
-}
-
-fn vm_record(view: &ClusterView, vm: VmId) -> Result<&VmRecord, ApiError> {
-    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-    Ok(&record.ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?.value)
 }
 
 /// The request that creates one clone. `copy_of` returns the image with the data of a disk.

@@ -132,20 +132,14 @@ impl<'a> VmCreation<'a> {
     }
 
     fn allocate_number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
-        match requested {
-            Some(number) => Ok(number),
-            None => {
-                drop(self.reserved_number.take());
-                self.reserved_number = self
-                    .backend
-                    .vmids
-                    .reserve(&view.numbers, self.conflicts, rand::random());
-                self.reserved_number
-                    .as_ref()
-                    .map(VmidReservation::get)
-                    .ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))
-            }
+        if let Some(number) = requested {
+            return Ok(number);
         }
+        drop(self.reserved_number.take());
+        let vmids = &self.backend.vmids;
+        let reserved = vmids.reserve(&view.numbers, self.conflicts, rand::random());
+        let reserved = reserved.ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))?;
+        Ok(self.reserved_number.insert(reserved).get())
     }
 }
 

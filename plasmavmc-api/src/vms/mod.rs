@@ -29,10 +29,11 @@ use plasmavmc_core::admission::references::has_bridges;
 use plasmavmc_core::networks::addresses;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
-use plasmavmc_types::{BridgeName, MacAddress, VmId};
+use plasmavmc_types::{BridgeName, MacAddress, VmId, VmRecord};
 use tokio::time::timeout;
 
 use crate::backend::Backend;
+use crate::error::ApiError;
 use crate::show::VmPresenter;
 
 /// How long to wait for hosts to report a bridge. They look for new ones once a second, and heartbeat as often.
@@ -64,4 +65,9 @@ fn new_mac(view: &ClusterView) -> MacAddress {
             return mac;
         }
     }
+}
+
+pub(crate) fn vm_record(view: &ClusterView, vm: VmId) -> Result<&VmRecord, ApiError> {
+    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
+    Ok(&record.ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?.value)
 }

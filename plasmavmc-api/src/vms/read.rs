@@ -13,7 +13,7 @@ use prost::Message;
 use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::show::VmPresenter;
-use crate::{find_host, show};
+use crate::{find_optional_host, show};
 
 /// The most VMs on one page.
 const MAX_PAGE_SIZE: u32 = 1000;
@@ -23,9 +23,7 @@ const MAX_PAGE_BYTES: usize = 3 << 20;
 const MAX_EXPLAIN_ENTRIES: usize = 20;
 
 pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::Vm, ApiError> {
-    if !request.stale {
-        backend.catch_up().await?;
-    }
+    backend.catch_up_unless(request.stale).await?;
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let id = match backend.find_vm(view, &request.id) {
             Ok(id) => id,
@@ -49,18 +47,13 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
             ));
         }
     }
-    if !request.stale {
-        backend.catch_up().await?;
-    }
+    backend.catch_up_unless(request.stale).await?;
     let size = match request.page_size {
         0 => MAX_PAGE_SIZE,
         size => size.min(MAX_PAGE_SIZE),
     };
     backend.read_with_heartbeats(|view, heartbeat_ages| {
-        let host = match request.host.as_str() {
-            "" => None,
-            host => Some(find_host(view, host)?),
-        };
+        let host = find_optional_host(view, &request.host)?;
         let presenter = VmPresenter::new(view, heartbeat_ages);
         let mut answer = api::ListVmsResponse {
             revision: view.revision,

@@ -22,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn recover(member: &Member, backend: &Backend, request: api::RecoverVmRequest) -> Result<api::Vm, ApiError> {
     backend.catch_up().await?;
-    let vm = backend.cache.read(|view| backend.find_vm(view, &request.id))?;
+    let vm = backend.read(|view| backend.find_vm(view, &request.id))?;
     let files = query_replica_epoch(member, &request.from_replica, vm).await?;
     backend
         .change(|view| Ok(Some(decide(view, vm, files, &request)?)))
@@ -36,7 +36,7 @@ fn rejection(reason: &'static str, message: String) -> Rejection {
 
 /// Asks a host for the epoch of its replica files: the record does not show whether they were deleted or restored.
 async fn query_replica_epoch(member: &Member, host: &str, vm: VmId) -> Result<Option<ReplicaEpoch>, Rejection> {
-    let address = member.backend.cache.read(|view| {
+    let address = member.backend.read(|view| {
         let named = view.host_named(host);
         let (.., address) = peers::hosts(view).find(|(id, ..)| Some(*id) == named)?;
         Some(address.clone())

@@ -80,7 +80,7 @@ impl VmService for Api {
 
     async fn get_vm_defaults(&self, request: Request<api::GetVmDefaultsRequest>) -> RpcResult<api::VmDefaults> {
         let backend = self.backend(&request)?;
-        let defaults = backend.cache.read(|view| backend.scope.vm_defaults(view));
+        let defaults = backend.read(|view| backend.scope.vm_defaults(view));
         Ok(Response::new(api::VmDefaults {
             vcpus: defaults.vcpus,
             memory_mb: defaults.memory_mb,
@@ -180,7 +180,7 @@ impl VmService for Api {
     type WatchVmsStream = BoxStream<'static, Result<WatchVmsResponse, Status>>;
 
     async fn watch_vms(&self, request: Request<WatchVmsRequest>) -> RpcResult<Self::WatchVmsStream> {
-        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let backend = self.client_backend(&request)?;
         let role = Caller::from_request(&request).role;
         let messages = watch::watch(backend, request.into_inner()).await?;
         let redact = move |mut message: WatchVmsResponse| {
@@ -214,14 +214,14 @@ impl VmService for Api {
     type ConnectStream = connect::ConnectOutputStream;
 
     async fn connect(&self, request: Request<Streaming<ConnectRequest>>) -> RpcResult<Self::ConnectStream> {
-        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let backend = self.client_backend(&request)?;
         respond(connect::open(self.member()?, &backend, request.into_inner()).await)
     }
 
     type ConsoleStream = BoxStream<'static, Result<ConsoleOutput, Status>>;
 
     async fn console(&self, request: Request<Streaming<ConsoleInput>>) -> RpcResult<Self::ConsoleStream> {
-        let backend = self.backend(&request)?.with_client(request.remote_addr());
+        let backend = self.client_backend(&request)?;
         respond(console::open(self.member()?, &backend, request.into_inner()).await)
     }
 }

@@ -100,7 +100,7 @@ pub async fn preview(
 ) -> Result<api::VmUpdatePreview, ApiError> {
     check_request_size(request)?;
     backend.catch_up().await?;
-    let (stored, spec) = backend.cache.read(|view| next_spec(backend, view, role, request))?;
+    let (stored, spec) = backend.read(|view| next_spec(backend, view, role, request))?;
     let (vm, old) = (stored.value.id(), stored.value.spec());
     let runs = current_vm(backend, vm).is_some_and(|vm| vm.pid != 0);
     let later = runs.then(|| SpecDiff::between(old, &spec).needs_restart);
@@ -163,13 +163,15 @@ async fn commit_update(
     updated.await
 }
 
+/// The fields that the mask names. Without any, the whole specification is replaced.
+fn masked_fields(request: &api::UpdateVmRequest) -> Vec<&str> {
+    let paths = request.update_mask.iter().flat_map(|mask| &mask.paths);
+    paths.map(|path| path.strip_prefix("spec.").unwrap_or(path)).collect()
+}
+
 fn changes_nics(request: &api::UpdateVmRequest) -> bool {
-    let paths = request.update_mask.as_ref().map(|mask| mask.paths.as_slice());
-    let paths = paths.unwrap_or_default();
-    paths.is_empty()
-        || paths
-            .iter()
-            .any(|path| path.strip_prefix("spec.").unwrap_or(path) == "nics")
+    let fields = masked_fields(request);
+    fields.is_empty() || fields.contains(&"nics")
 }
 
 /// The current record, and the new specification.
@@ -218,13 +220,11 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
         .spec
         .clone()
         .ok_or_else(|| field("spec", "is required".to_owned()))?;
-    let paths = request.update_mask.as_ref().map(|mask| mask.paths.as_slice());
-    let mut merged = match paths.unwrap_or_default() {
+    let mut merged = match masked_fields(request).as_slice() {
         [] => requested,
         paths => {
             let mut merged = current.clone();
             for (index, path) in paths.iter().enumerate() {
-                let path = path.strip_prefix("spec.").unwrap_or(path);
                 if !take_over(path, &requested, &mut merged) {
                     let problem = format!("is {path:?}, expected one of {}", FIELDS.join(", "));
                     return Err(field(&format!("update_mask.paths[{index}]"), problem));

@@ -23,6 +23,7 @@ use crate::error::ApiError;
 use crate::history;
 use crate::permits::ClientPermit;
 use crate::show::VmPresenter;
+use crate::subscriber::{ClientGone, Subscriber};
 use crate::visibility::VisibleVms;
 
 /// The most VMs in one message.
@@ -31,8 +32,6 @@ const MAX_MESSAGE_VMS: usize = 200;
 const MAX_MESSAGE_BYTES: usize = 512 << 10;
 /// How many messages a slow client may lag behind.
 const QUEUE_CAPACITY: usize = 16;
-/// A client that reads nothing for this long counts as gone.
-const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 type WatchResult = Result<api::WatchVmsResponse, Status>;
@@ -41,10 +40,7 @@ type WatchResult = Result<api::WatchVmsResponse, Status>;
 pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mpsc::Receiver<WatchResult>, ApiError> {
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;
-    let vm_filter = match request.id.as_str() {
-        "" => None,
-        id => Some(backend.cache.read(|view| backend.find_vm(view, id))?),
-    };
+    let vm_filter = backend.read(|view| backend.find_optional_vm(view, &request.id))?;
     let heartbeat_ages = backend.cache.heartbeat_ages(Instant::now());
     let ((vm_batch, now), changes) = backend.cache.read_and_subscribe(|view| {
         let presenter = VmPresenter::new(view, &heartbeat_ages);
@@ -76,7 +72,7 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
         vm_filter,
         sent: BTreeMap::new(),
         resume_revision: past.as_ref().map_or(0, |(from, _)| *from),
-        sender,
+        client: Subscriber(sender),
         _permit: permit,
     };
     let past = past.map(|(_, touched)| touched);
@@ -97,27 +93,15 @@ struct VmWatcher {
     sent: BTreeMap<VmId, api::Vm>,
     /// Everything up to this revision has been sent.
     resume_revision: u64,
-    sender: mpsc::Sender<WatchResult>,
+    client: Subscriber<api::WatchVmsResponse>,
     _permit: ClientPermit,
 }
 
-/// The client has gone, or does not read.
-struct ClientGone;
-
 impl VmWatcher {
     async fn run(mut self, vm_batch: VmBatch, past: Option<BTreeSet<VmId>>, changes: ChangeStream) {
-        let sender = self.sender.clone();
+        let client = self.client.clone();
         let stop = self.backend.stop.clone();
-        let error = tokio::select! {
-            () = sender.closed() => return,
-            () = stop.cancelled() => ApiError::Stopping,
-            ended = self.stream(vm_batch, past, changes) => match ended {
-                Ok(error) => error,
-                Err(ClientGone) => return,
-            },
-        };
-        // A client that has disconnected needs no reason.
-        let _ = sender.try_send(Err(error.into()));
+        client.serve(&stop, self.stream(vm_batch, past, changes)).await;
     }
 
     async fn stream(
@@ -131,42 +115,37 @@ impl VmWatcher {
             let (changed, unchanged): (Vec<_>, Vec<_>) =
                 vm_batch.rows.into_iter().partition(|(id, _)| touched.contains(id));
             self.sent = unchanged.into_iter().filter_map(|(id, vm)| Some((id, vm?))).collect();
-            let gone: Vec<VmId> = touched
-                .into_iter()
-                .filter(|id| changed.iter().all(|(new, _)| new != id))
-                .collect();
-            let gone = gone
-                .into_iter()
-                .filter(|id| self.vm_filter.is_none_or(|only| only == *id));
-            let gone: Vec<VmId> = gone.collect();
-            self.sent.extend(gone.iter().map(|id| (*id, api::Vm::default())));
-            vm_batch.rows = changed
-                .into_iter()
-                .chain(gone.into_iter().map(|id| (id, None)))
-                .collect();
+            vm_batch.rows = changed;
+            for id in touched {
+                let is_gone = vm_batch.rows.iter().all(|(existing, _)| *existing != id);
+                if is_gone && self.vm_filter.is_none_or(|only| only == id) {
+                    self.sent.insert(id, api::Vm::default());
+                    vm_batch.rows.push((id, None));
+                }
+            }
         }
         let revision = vm_batch.revision;
         self.send_changes(vm_batch).await?;
         self.resume_revision = revision;
-        self.send(api::WatchVmsResponse {
+        let message = api::WatchVmsResponse {
             revision,
             is_current: true,
             ..Default::default()
-        })
-        .await?;
+        };
+        self.client.send(message).await?;
         let mut tick = tokio::time::interval(RESYNC_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let first = tokio::select! {
                 batch = changes.next() => match batch {
                     Ok(batch) => Some(batch),
-                    Err(error) => return Ok(stream_error(error)),
+                    Err(error) => return Ok(error.into()),
                 },
                 _ = tick.tick() => None,
             };
             match self.collect_batch(&mut changes, first) {
                 Ok(vm_batch) => self.send_changes(vm_batch).await?,
-                Err(error) => return Ok(stream_error(error)),
+                Err(error) => return Ok(error.into()),
             }
         }
     }
@@ -212,12 +191,12 @@ impl VmWatcher {
             if messages.peek().is_none() && self.resume_revision != 0 {
                 self.resume_revision = vm_batch.revision;
             }
-            self.send(api::WatchVmsResponse {
+            let message = api::WatchVmsResponse {
                 changes,
                 revision: self.resume_revision,
                 is_current: false,
-            })
-            .await?;
+            };
+            self.client.send(message).await?;
         }
         Ok(())
     }
@@ -237,13 +216,6 @@ impl VmWatcher {
         };
         Some(api::watch_vms_response::Change { change: Some(event) })
     }
-
-    async fn send(&self, message: api::WatchVmsResponse) -> Result<(), ClientGone> {
-        self.sender
-            .send_timeout(Ok(message), SEND_TIMEOUT)
-            .await
-            .map_err(|_| ClientGone)
-    }
 }
 
 /// Splits changes into messages that every client accepts.
@@ -261,13 +233,6 @@ fn split_into_messages(changes: Vec<api::watch_vms_response::Change>) -> Vec<Vec
         }
     }
     messages
-}
-
-fn stream_error(error: ChangeStreamError) -> ApiError {
-    match error {
-        ChangeStreamError::Lagged { .. } => ApiError::FellBehind,
-        ChangeStreamError::Stopped => ApiError::Stopping,
-    }
 }
 
 /// Whether nothing changed but the age of the host's last heartbeat.

@@ -69,12 +69,8 @@ pub async fn exec(
         timeout_s: PROGRAM_TIMEOUT_S,
     };
     let run = async {
-        let mut messages = call_vm_host(
-            item,
-            vm,
-            |mut server| async move { server.exec_in_guest(request).await },
-        )
-        .await?;
+        let call = |mut server: NodeRpcClient| async move { server.exec_in_guest(request).await };
+        let mut messages = call_vm_host(item, vm, call).await?;
         let mut output = Vec::new();
         let mut end = None;
         while let Some(message) = messages.message().await? {
@@ -98,13 +94,8 @@ async fn connect(item: &ItemContext<'_>, vm: VmId, port: u16) -> PollResult<()> 
         target: Some(connect_request::Target::Port(port.into())),
         data: Vec::new(),
     };
-    to_poll_result(
-        call_vm_host(item, vm, |mut server| async move {
-            server.connect(stream::iter([first])).await
-        })
-        .await
-        .map(drop),
-    )
+    let call = |mut server: NodeRpcClient| async move { server.connect(stream::iter([first])).await };
+    to_poll_result(call_vm_host(item, vm, call).await.map(drop))
 }
 
 /// Waits until a guest passes a check.
@@ -154,7 +145,6 @@ async fn probe_once(item: &ItemContext<'_>, vm: VmId, probe: &ReadinessProbe) ->
     }
     let facts = item
         .backend
-        .cache
         .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.guest.clone()))
         .unwrap_or_default();
     match (probe, facts.cloud_init_errors) {

@@ -67,7 +67,7 @@ pub struct ItemContext<'a> {
 
 impl<'a> ItemContext<'a> {
     fn load(member: &'a Member, running: &'a RunningOperation, id: OperationId) -> Result<Self, ApiError> {
-        member.backend.cache.read(|view| {
+        member.backend.read(|view| {
             let operation = &running.stored(view)?.value;
             let record = operation
                 .workflow()
@@ -75,11 +75,8 @@ impl<'a> ItemContext<'a> {
                 .ok_or_else(operations::interrupted)?
                 .clone();
             // A VM must not stay off because its user was removed.
-            let (role, scope) = workflow::permissions(
-                view,
-                operation.requester.as_ref().filter(|_| !record.is_cleanup),
-                wall_ms(),
-            )?;
+            let requester = operation.requester.as_ref().filter(|_| !record.is_cleanup);
+            let (role, scope) = workflow::permissions(view, requester, wall_ms())?;
             let backend = member
                 .backend
                 .clone()
@@ -146,7 +143,7 @@ impl<'a> ItemContext<'a> {
 
     /// Shows what the item is doing.
     pub fn report(&self, text: &str) {
-        let is_alone = self.backend.cache.read(|view| {
+        let is_alone = self.backend.read(|view| {
             self.running
                 .stored(view)
                 .is_ok_and(|it| it.value.task.subject() == self.record.subject)
@@ -162,7 +159,7 @@ impl<'a> ItemContext<'a> {
     /// Stores the progress of the action, from which it resumes after a crash.
     pub async fn checkpoint(&self, action: WorkAction) -> Result<(), ApiError> {
         edit(self.running, self.record.id, |item| item.action = action.clone()).await;
-        self.backend.cache.read(|view| self.guard(view)).map(drop)
+        self.backend.read(|view| self.guard(view)).map(drop)
     }
 
     /// Fails if the item must not continue. Otherwise returns the comparison that its commits include.
@@ -196,14 +193,8 @@ impl<'a> ItemContext<'a> {
                 return Ok((None, ()));
             }
             let guard = self.guard(view)?;
-            Ok((
-                Some(
-                    decide(view, heartbeat_ages)?
-                        .and(guard)
-                        .requested_by(self.backend.requester.as_ref()),
-                ),
-                (),
-            ))
+            let write = decide(view, heartbeat_ages)?.and(guard);
+            Ok((Some(write.requested_by(self.backend.requester.as_ref())), ()))
         });
         begun.await
     }
@@ -271,15 +262,12 @@ impl<'a> ItemContext<'a> {
         to: Option<HostId>,
         is_cold: bool,
     ) -> Result<String, ApiError> {
-        self.run_action(
-            id,
-            VmActionRequest {
-                destination: to.map(|host| host.to_string()),
-                is_cold,
-                ..VmActionRequest::new(vm.to_string(), OperationKind::Migrate, false, 0)
-            },
-        )
-        .await
+        let order = VmActionRequest {
+            destination: to.map(|host| host.to_string()),
+            is_cold,
+            ..VmActionRequest::for_vm(vm, OperationKind::Migrate)
+        };
+        self.run_action(id, order).await
     }
 
     /// A pull is not cancelled with the workflow, because others may have joined it.
@@ -289,7 +277,7 @@ impl<'a> ItemContext<'a> {
         begin: impl Future<Output = Result<api::Operation, ApiError>> + Send,
     ) -> Result<(), ApiError> {
         self.backend.catch_up().await?;
-        if self.backend.cache.read(|view| view.images.contains_key(image)) {
+        if self.backend.read(|view| view.images.contains_key(image)) {
             return Ok(());
         }
         let ready = async {

@@ -31,7 +31,7 @@ async fn drive(member: &Member, running: &RunningOperation) -> OperationResult {
     let mut begun = BTreeSet::new();
     let mut active = FuturesUnordered::new();
     loop {
-        let next = member.backend.cache.read(|view| {
+        let next = member.backend.read(|view| {
             running
                 .stored(view)
                 .map(|stored| workflow::next(&stored.value, wall_ms()))

@@ -31,10 +31,7 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
             UpgradePhase::Check => match package_status(item, &host).await?.state() {
                 State::Runs => return handle_already_upgraded(item, &host),
                 State::Absent => {
-                    return Err(precondition_error(
-                        "UPGRADE_FAILED",
-                        "the host has not received the package",
-                    ));
+                    return Err(upgrade_failed("the host has not received the package"));
                 }
                 _ => {
                     item.poll(RECOVERY_TIMEOUT, || check_safe_to_restart(item, &host))
@@ -62,7 +59,7 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
                 ));
             }
         }
-        host.progress = item.backend.cache.read(|view| upgrade::advance(view, &host));
+        host.progress = item.backend.read(|view| upgrade::advance(view, &host));
         item.checkpoint(WorkAction::Upgrade(host.clone())).await?;
     }
 }
@@ -72,9 +69,8 @@ fn handle_already_upgraded(item: &ItemContext<'_>, host: &HostUpgrade) -> Result
         view.host_records()
             .any(|it| it.id() == host.host && it.mode() == HostMode::Draining)
     };
-    if host.drain && !host.force && item.backend.cache.read(is_drained) {
-        return Err(precondition_error(
-            "UPGRADE_FAILED",
+    if host.drain && !host.force && item.backend.read(is_drained) {
+        return Err(upgrade_failed(
             "the package is installed, but the host's VMs have not been moved back",
         ));
     }
@@ -114,7 +110,7 @@ async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> Po
     let peers = peer_statuses(item.member).await?;
     let voters = || peers.iter().filter(|peer| peer.is_voter);
     let others = voters().filter(|peer| peer.is_online && peer.host != host.host).count();
-    let blocker = item.backend.cache.read(|view| {
+    let blocker = item.backend.read(|view| {
         let items = view
             .unfinished_operations()
             .filter_map(Operation::workflow)
@@ -168,14 +164,14 @@ async fn install(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiEr
         match package.state() {
             State::Runs => Ok(Ok(())),
             State::Installed => Ok(Err(package.problem)),
-            State::Failed => Err(precondition_error("UPGRADE_FAILED", package.problem)),
-            _ => Err(precondition_error("UPGRADE_FAILED", "the installation was interrupted")),
+            State::Failed => Err(upgrade_failed(package.problem)),
+            _ => Err(upgrade_failed("the installation was interrupted")),
         }
     };
     item.poll(RECOVERY_TIMEOUT, runs).await?;
     // Until its first heartbeat, the host counts as alive because of the last one of the old server.
     let heartbeat = Key::Heartbeat(host.host);
-    let last = item.backend.cache.read(|view| view.revision_of(&heartbeat));
+    let last = item.backend.read(|view| view.revision_of(&heartbeat));
     wait_until_unblocked(item, RECOVERY_TIMEOUT, |view, heartbeat_ages| {
         if view.revision_of(&heartbeat) == last && !view.hosts.get(&host.host)?.is_witness() {
             return Some("the upgraded server has not sent a heartbeat yet".to_owned());
@@ -201,4 +197,8 @@ async fn migrate_vms_back(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<
         }
     }
     Ok(())
+}
+
+fn upgrade_failed(message: impl Into<String>) -> ApiError {
+    precondition_error("UPGRADE_FAILED", message)
 }

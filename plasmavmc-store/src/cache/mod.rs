@@ -153,7 +153,7 @@ struct CacheSyncState {
     since: Instant,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CacheInner {
     state: RwLock<CacheState>,
     changes: ChangesSender,
@@ -170,12 +170,8 @@ impl Cache {
     /// Follows the store until `stop`.
     pub fn start(kv: Arc<dyn Kv>, stop: CancellationToken) -> Self {
         let shared = Arc::new(CacheInner {
-            state: RwLock::default(),
             changes: parking_lot::Mutex::new(Some(broadcast::Sender::new(CHANGE_BUFFER_SIZE))),
-            listings: AtomicU64::new(0),
-            batches: AtomicU64::new(0),
-            events: AtomicU64::new(0),
-            slowest_apply_us: AtomicU64::new(0),
+            ..CacheInner::default()
         });
         let (revision_tx, revision) = watch::channel(0);
         let (following_tx, sync_state) = watch::channel(CacheSyncState {

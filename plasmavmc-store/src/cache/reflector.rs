@@ -6,6 +6,7 @@
 //! In parallel, one linearizable read is repeated until it succeeds. It determines from when on this process listens;
 //! see `flow`.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -57,7 +58,7 @@ impl Reflector {
     async fn sync_loop(&self, stop: &CancellationToken) {
         let mut backoff = INITIAL_BACKOFF;
         while !stop.is_cancelled() {
-            let Some(error) = stop.run_until_cancelled(self.list_and_watch(&mut backoff)).await else {
+            let Some(Err(error)) = stop.run_until_cancelled(self.list_and_watch(&mut backoff)).await else {
                 break;
             };
             self.set_watching(false);
@@ -87,14 +88,7 @@ impl Reflector {
     }
 
     /// Lists and watches the store until something fails.
-    async fn list_and_watch(&self, backoff: &mut Duration) -> SyncError {
-        match self.try_list_and_watch(backoff).await {
-            Ok(()) => SyncError::WatchEnded,
-            Err(error) => error,
-        }
-    }
-
-    async fn try_list_and_watch(&self, backoff: &mut Duration) -> Result<(), SyncError> {
+    async fn list_and_watch(&self, backoff: &mut Duration) -> Result<Infallible, SyncError> {
         let cached = *self.revision.borrow();
         let (mut listed, mut revision) = self.list(Consistency::Stale).await?;
         if revision < cached {
@@ -114,7 +108,7 @@ impl Reflector {
             self.set_watching(true);
             *backoff = INITIAL_BACKOFF;
         }
-        Ok(())
+        Err(SyncError::WatchEnded)
     }
 
     /// All keys at one revision.

@@ -28,9 +28,16 @@ const PROBE_TIMEOUT_S: u32 = 10;
 /// The time between two tries of a script: another program may hold a lock.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-fn guest_error(reason: &'static str, message: String) -> Status {
+pub(super) fn guest_error(reason: &'static str, message: String) -> Status {
     let code = Code::FailedPrecondition;
     ApiError::Guest { code, reason, message }.into()
+}
+
+/// An error, with what a script wrote last.
+type Failure = (Status, String);
+
+pub(super) fn without_output(status: Status) -> Failure {
+    (status, String::new())
 }
 
 /// The file in the guest that keeps the output of a script.
@@ -40,8 +47,7 @@ fn log_path(script: &PlannedScript) -> String {
 
 impl ApplyRun {
     /// Runs a script until it succeeds. If it does not, the error comes with the last output.
-    pub(super) async fn run_script(&self, index: usize, script: &PlannedScript) -> Result<String, (Status, String)> {
-        let without_output = |status| (status, String::new());
+    pub(super) async fn run_script(&self, index: usize, script: &PlannedScript) -> Result<String, Failure> {
         self.wait_for_agent(index, script).await.map_err(without_output)?;
         let mut failed = (self.script_error(script, "did not run"), String::new());
         for attempt in 1..=script.declared.tries {
@@ -77,24 +83,17 @@ impl ApplyRun {
 
     /// Runs a script once. One that has never succeeded in this VM is not needed if its check succeeds. A changed one
     /// is, because the check may only prove what the old one did.
-    async fn attempt_script(&self, script: &PlannedScript, attempt: u32) -> Result<&'static str, (Status, String)> {
-        let without_output = |status| (status, String::new());
-        let has_check = !script.declared.check.is_empty();
+    async fn attempt_script(&self, script: &PlannedScript, attempt: u32) -> Result<&'static str, Failure> {
+        let check = &script.declared.check;
+        let has_check = !check.is_empty();
         let checks_first = has_check && script.run_reason == ScriptRunReason::FirstRun;
-        if checks_first
-            && self
-                .exec_in_guest(script, &script.declared.check, None)
-                .await
-                .map_err(without_output)?
-                .has_succeeded
-        {
+        if checks_first && self.exec_in_guest(script, check, None).await?.has_succeeded {
             return Ok(if attempt == 1 { "not needed: check passed" } else { "" });
         }
         let log = log_path(script);
         let ran = self
             .exec_in_guest(script, &script.declared.run, Some(log.clone()))
-            .await
-            .map_err(without_output)?;
+            .await?;
         if !ran.has_succeeded {
             let what = format!("failed; its output is in {log} in the guest");
             return Err((self.script_error(script, &what), ran.output));
@@ -102,14 +101,11 @@ impl ApplyRun {
         if !has_check {
             return Ok("");
         }
-        let check = self
-            .exec_in_guest(script, &script.declared.check, None)
-            .await
-            .map_err(without_output)?;
-        match check.has_succeeded {
+        let checked = self.exec_in_guest(script, check, None).await?;
+        match checked.has_succeeded {
             true => Ok(""),
             false => {
-                let output = [ran.output, check.output].join("\n").trim().to_owned();
+                let output = [ran.output, checked.output].join("\n").trim().to_owned();
                 Err((self.script_error(script, "ran, but its check failed"), output))
             }
         }
@@ -120,16 +116,17 @@ impl ApplyRun {
         script: &PlannedScript,
         text: &str,
         log: Option<String>,
-    ) -> Result<ScriptResult, Status> {
+    ) -> Result<ScriptResult, Failure> {
         let _permit = self.script_permits.acquire().await;
         let vm = script.vm.to_string();
-        self.effects
-            .run_script(vm, text.to_owned(), log, script.declared.timeout_s)
-            .await
+        let ran = self
+            .effects
+            .run_script(vm, text.to_owned(), log, script.declared.timeout_s);
+        ran.await.map_err(without_output)
     }
 
     fn script_error(&self, script: &PlannedScript, what: &str) -> Status {
-        let vm = self.backend.cache.read(|view| view.vm_name(script.vm));
+        let vm = self.backend.read(|view| view.vm_name(script.vm));
         guest_error(
             "SCRIPT_FAILED",
             format!("script {} of VM {vm} {what}", script.declared.name),
@@ -141,7 +138,7 @@ impl ApplyRun {
         let vm = script.vm;
         let mut deadline = None;
         loop {
-            let (name, is_off, since_ms) = self.backend.cache.read(|view| running_since(view, script));
+            let (name, is_off, since_ms) = self.backend.read(|view| running_since(view, script));
             if is_off {
                 let remedy = format!("start VM {name} and apply again");
                 return Err(guest_error("VM_NOT_RUNNING", format!("VM {name} is stopped: {remedy}")));

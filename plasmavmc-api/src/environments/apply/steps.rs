@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::ApplyRun;
+use super::scripts::guest_error;
 use crate::caller::Caller;
 use crate::environments::plan::{ApiAction, CreateVmAction, UpdateVmAction};
 use crate::environments::progress::to_operation_error;
@@ -119,7 +120,7 @@ impl ApplyRun {
 
     /// The idempotency key of a call, so that a retry after a lost response does not repeat the change.
     fn request_id(&self, index: usize, call: &str) -> String {
-        format!("apply-{}-{index}-{call}", self.id)
+        format!("apply-{}-{index}-{call}", self.running.id)
     }
 
     async fn create_vm(&self, index: usize, new: &CreateVmAction) -> Result<String, Status> {
@@ -144,7 +145,7 @@ impl ApplyRun {
     async fn update_vm(&self, index: usize, changed: &UpdateVmAction) -> Result<String, Status> {
         // It exists, which is enough for some of those that refer to it.
         self.progress.mark_created(index);
-        let start = VmActionRequest::new(changed.id.to_string(), OperationKind::Start, false, 0);
+        let start = VmActionRequest::for_vm(changed.id, OperationKind::Start);
         match changed.power {
             PowerChange::Unchanged => self
                 .update_spec(index, changed, changed.generation)
@@ -180,15 +181,10 @@ impl ApplyRun {
     /// Waits until a running VM's dependencies are met, so that it is not stopped only to wait for them.
     async fn wait_for_dependencies(&self, index: usize, vm: VmId) -> Result<(), Status> {
         let deadline = Instant::now() + DEPENDENCY_TIMEOUT;
-        while let Some(waits) = self
-            .backend
-            .cache
-            .read(|view| boot::unmet_dependencies(view, vm, wall_ms()))
-        {
+        while let Some(waits) = self.backend.read(|view| boot::unmet_dependencies(view, vm, wall_ms())) {
             if Instant::now() >= deadline {
                 let message = format!("the VM was not restarted because its next start is {waits}");
-                let (code, reason) = (Code::FailedPrecondition, "DEPENDENCY_NOT_READY");
-                return Err(ApiError::Guest { code, reason, message }.into());
+                return Err(guest_error("DEPENDENCY_NOT_READY", message));
             }
             self.progress
                 .report(index, State::Running, format!("still running; its restart is {waits}"));
@@ -221,12 +217,11 @@ impl ApplyRun {
         generation: u64,
         kind: fn(bool) -> OperationKind,
     ) -> Result<String, Status> {
-        let mut order = VmActionRequest::new(vm.to_string(), kind(false), false, 0);
+        let mut order = VmActionRequest::for_vm(vm, kind(false));
         order.generation = generation;
         match self.run_lifecycle(index, order).await {
             Err(status) if self.force && is_shutdown_failure(&status) => {
-                self.run_lifecycle(index, VmActionRequest::new(vm.to_string(), kind(true), false, 0))
-                    .await
+                self.run_lifecycle(index, VmActionRequest::for_vm(vm, kind(true))).await
             }
             ended => ended,
         }
@@ -238,7 +233,7 @@ impl ApplyRun {
             self.power_off(index, deletion.id, 0, |force| OperationKind::Stop { force })
                 .await?;
         }
-        let mut order = VmActionRequest::new(deletion.id.to_string(), OperationKind::Delete, false, 0);
+        let mut order = VmActionRequest::for_vm(deletion.id, OperationKind::Delete);
         // A stop is a new generation. Somebody may have started the VM since, and then it stays.
         (order.force_delete, order.keep_disks) = (!deletion.shuts_down_first, deletion.keeps_disks);
         order.generation = if deletion.shuts_down_first {
@@ -278,7 +273,7 @@ impl ApplyRun {
                 OperationState::Done => return Ok(stored.value.step),
                 OperationState::Failed(_) | OperationState::Cancelled => {
                     let mut ended = stored.value;
-                    let why = self.backend.cache.read(|view| start_failure(view, ended.vm()?));
+                    let why = self.backend.read(|view| start_failure(view, ended.vm()?));
                     if let (OperationState::Failed(error), Some(why)) = (&mut ended.state, why)
                         && !error.message.contains(&why)
                     {
@@ -293,11 +288,8 @@ impl ApplyRun {
                         .done_bytes
                         .saturating_mul(100)
                         .checked_div(progress.total_bytes);
-                    self.progress.report(
-                        index,
-                        State::Running,
-                        percent.map_or(step.clone(), |percent| format!("{step}: {percent}%")),
-                    );
+                    let text = percent.map_or(step.clone(), |percent| format!("{step}: {percent}%"));
+                    self.progress.report(index, State::Running, text);
                 }
             }
         }

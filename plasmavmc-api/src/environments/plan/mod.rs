@@ -138,11 +138,9 @@ pub async fn plan(
     let voters = *backend.voters.borrow();
     // A large plan takes seconds, and while the cache is locked, this host sees no change. So it is made from a copy.
     let guard = std::sync::Arc::clone(&backend.plan_lock).lock_owned().await;
-    let (view, scope, request) = (
-        backend.cache.read(ClusterView::clone),
-        backend.scope.clone(),
-        request.clone(),
-    );
+    let view = backend.read(ClusterView::clone);
+    let scope = backend.scope.clone();
+    let request = request.clone();
     let planned = tokio::task::spawn_blocking(move || {
         let _guard = guard;
         let admitter = AdmissionControl {

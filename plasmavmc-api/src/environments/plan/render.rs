@@ -31,23 +31,17 @@ pub fn render(
         hash: Sha256::new(),
     };
     let mut changes = Vec::new();
-    for plan::ApplyChange {
-        step,
-        prerequisites,
-        reason,
-        required_option,
-    } in plan.changes
-    {
-        let (mut rendered, action) = renderer.render_step(step)?;
-        let mut reasons = vec![reason, rendered.reason];
+    for change in plan.changes {
+        let (mut rendered, action) = renderer.render_step(change.step)?;
+        let mut reasons = vec![change.reason, rendered.reason];
         reasons.retain(|reason| !reason.is_empty());
         rendered.reason = reasons.join("; ");
-        rendered.needs = required_option.to_owned();
+        rendered.needs = change.required_option.to_owned();
         renderer.hash.update(rendered.encode_length_delimited_to_vec());
         changes.push(RenderedChange {
             summary: rendered,
             action,
-            after: prerequisites,
+            after: change.prerequisites,
         });
     }
     Ok(RenderedPlan {

@@ -71,11 +71,8 @@ impl GuestPatcher<'_> {
                 }
                 PatchPhase::Install => {
                     remark = self.snapshot().await?;
-                    self.run_stage(
-                        "upgrade",
-                        &format!("installing updates for {} packages", self.patch.progress.updates),
-                    )
-                    .await?;
+                    let step = format!("installing updates for {} packages", self.patch.progress.updates);
+                    self.run_stage("upgrade", &step).await?;
                 }
                 PatchPhase::Reboot => {
                     remark = self.snapshot().await?;
@@ -92,21 +89,14 @@ impl GuestPatcher<'_> {
             if self.patch.is_dry_run && inspection.updates > 0 {
                 remark = patch::check_free_space(&inspection).unwrap_or_default();
             }
-            self.patch.progress = patch::advance(&self.patch, &inspection, &boot_id)
-                .map_err(|why| precondition_error("PATCH_FAILED", why))?;
+            self.patch.progress = patch::advance(&self.patch, &inspection, &boot_id).map_err(patch_failed)?;
             self.item.checkpoint(WorkAction::Patch(self.patch.clone())).await?;
         }
     }
 
     async fn run_script(&self, script: &str, argument: &str, input: &str) -> PollResult<String> {
-        guests::exec(
-            self.item,
-            self.patch.vm,
-            "/bin/sh",
-            &["-c", script, "plasmavmc-patch", argument],
-            input,
-        )
-        .await
+        let arguments = ["-c", script, "plasmavmc-patch", argument];
+        guests::exec(self.item, self.patch.vm, "/bin/sh", &arguments, input).await
     }
 
     /// Returns the boot id of a guest that is healthy.
@@ -132,10 +122,7 @@ impl GuestPatcher<'_> {
             inspection = self.item.poll(timeout, inspect).await?;
         }
         if inspection.update_in_progress {
-            return Err(precondition_error(
-                "PATCH_FAILED",
-                "another update is running in the guest",
-            ));
+            return Err(patch_failed("another update is running in the guest"));
         }
         Ok((inspection, boot_id))
     }
@@ -159,10 +146,9 @@ impl GuestPatcher<'_> {
             match patch::parse_status(&output) {
                 PatchStatus::Done => Ok(Ok(())),
                 PatchStatus::Running => Ok(Err(step.to_owned())),
-                PatchStatus::Failed(why) => Err(precondition_error(
-                    "PATCH_FAILED",
-                    format!("package {part} failed (see /var/log/plasmavmc-patch.log in the guest): {why}"),
-                )),
+                PatchStatus::Failed(why) => Err(patch_failed(format!(
+                    "package {part} failed (see /var/log/plasmavmc-patch.log in the guest): {why}"
+                ))),
             }
         };
         self.item.poll(INSTALL_TIMEOUT, check).await
@@ -170,12 +156,8 @@ impl GuestPatcher<'_> {
 
     /// Only a new boot id proves that the guest has rebooted.
     async fn reboot(&self) -> Result<(), ApiError> {
-        self.item
-            .run_action(
-                self.item.record.id,
-                VmActionRequest::new(self.patch.vm.to_string(), OperationKind::Reboot, false, 0),
-            )
-            .await?;
+        let order = VmActionRequest::for_vm(self.patch.vm, OperationKind::Reboot);
+        self.item.run_action(self.item.record.id, order).await?;
         let is_new = |boot_id: &String| !boot_id.is_empty() && *boot_id != self.patch.progress.boot_id;
         let check = || async {
             Ok(self
@@ -195,7 +177,7 @@ impl GuestPatcher<'_> {
             return Ok(String::new());
         };
         let taken = || {
-            item.backend.cache.read(|view| {
+            item.backend.read(|view| {
                 snapshots::restore_points(view, vm)
                     .snapshots
                     .into_iter()
@@ -210,11 +192,8 @@ impl GuestPatcher<'_> {
             };
             let begun = item.begin_child(id, |view, _| {
                 let task = disk_task(view, item.backend.find_vm(view, &vm.to_string())?, work.clone())?;
-                Ok(item.backend.scope.charge_snapshot(
-                    view,
-                    vm,
-                    item.backend.admit(view, id, task, item.backend.host)?,
-                )?)
+                let write = item.backend.admit(view, id, task, item.backend.host)?;
+                Ok(item.backend.scope.charge_snapshot(view, vm, write)?)
             });
             match begun.await {
                 Err(ApiError::Rejected(rejection)) if rejection.reason == "NO_DISKS" => {
@@ -250,6 +229,10 @@ fn health_problem(health: &GuestHealth) -> Option<String> {
         part.name,
         details.join("; ")
     ))
+}
+
+fn patch_failed(message: impl Into<String>) -> ApiError {
+    precondition_error("PATCH_FAILED", message)
 }
 
 #[cfg(test)]
