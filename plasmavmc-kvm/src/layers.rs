@@ -26,8 +26,6 @@ use crate::qmp::{Qmp, QmpError};
 use crate::refused::PreflightError;
 use crate::replicas::graph::BlockGraph;
 
-/// Every command here may have to wait for a disk.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a merge checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A merge that has not advanced for so long has failed.
@@ -74,10 +72,6 @@ pub struct LayerChain {
 pub struct PreparedSeal(Value);
 
 impl LayerChain {
-    async fn execute(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
-        self.qmp.execute_raw(command, arguments, COMMAND_TIMEOUT).await
-    }
-
     async fn with_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
@@ -127,7 +121,7 @@ impl LayerChain {
         };
         let overlay = create_overlay(qemu_img, &self.volume, tag).await?;
         for node in layer_nodes(&self.disk, &overlay)? {
-            self.execute("blockdev-add", node).await?;
+            self.qmp.execute_io("blockdev-add", node).await?;
         }
         let nodes = json!({ "node": self.node(written), "overlay": self.node(&overlay) });
         install_overlay(&self.volume, tag).await?;
@@ -148,11 +142,13 @@ impl LayerChain {
         };
         let graph = graph(&self.qmp).await?;
         let options = merge_target_options(&self.disk, lower, graph.child(&self.node(lower), "backing"))?;
-        self.execute("blockdev-reopen", json!({ "options": [options] })).await?;
+        self.qmp
+            .execute_io("blockdev-reopen", json!({ "options": [options] }))
+            .await?;
         // QEMU commits only below a node that nobody uses, and does not look through the nodes above our layers.
         let id = merge_id(&self.disk.name);
         let root = json!({ "driver": "blkdebug", "node-name": id, "image": self.node(written) });
-        self.execute("blockdev-add", root).await?;
+        self.qmp.execute_io("blockdev-add", root).await?;
         let commit = json!({
             "job-id": id,
             "device": id,
@@ -163,7 +159,7 @@ impl LayerChain {
             "auto-dismiss": false,
         });
         let merged = async {
-            self.execute("block-commit", commit).await?;
+            self.qmp.execute_io("block-commit", commit).await?;
             await_merge(&self.qmp, &self.disk.name, should_cancel).await
         };
         let merged = merged.await;
@@ -175,7 +171,7 @@ impl LayerChain {
 /// Atomically switches the guest's writes to the new overlays of all these disks.
 pub async fn commit_seals(qmp: &Qmp, prepared: Vec<PreparedSeal>) -> Result<(), QmpError> {
     let actions: Vec<Value> = prepared.into_iter().map(|prepared| prepared.0).collect();
-    let switched = qmp.execute_raw("transaction", json!({ "actions": actions }), COMMAND_TIMEOUT);
+    let switched = qmp.execute_io("transaction", json!({ "actions": actions }));
     switched.await.map(drop)
 }
 
@@ -201,10 +197,8 @@ async fn create_overlay(qemu_img: &QemuImg, volume: &Path, tag: &str) -> Result<
 }
 
 async fn install_overlay(volume: &Path, tag: &str) -> io::Result<()> {
-    let (sealed, overlay) = (
-        files::sibling_path(volume, LAYER, tag),
-        files::sibling_path(volume, OVERLAY, tag),
-    );
+    let sealed = files::sibling_path(volume, LAYER, tag);
+    let overlay = files::sibling_path(volume, OVERLAY, tag);
     let volume = volume.to_owned();
     blocking_io(move || {
         std::fs::hard_link(&volume, &sealed)?;
@@ -219,7 +213,7 @@ fn merge_id(disk: &ShortName) -> String {
 }
 
 async fn graph(qmp: &Qmp) -> Result<BlockGraph, QmpError> {
-    let answer = qmp.execute_raw("x-debug-query-block-graph", json!({}), COMMAND_TIMEOUT);
+    let answer = qmp.execute_io("x-debug-query-block-graph", json!({}));
     Ok(BlockGraph::read(&answer.await?))
 }
 
@@ -232,22 +226,18 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bo
         problem: problem.to_owned(),
     };
     loop {
-        let jobs = qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
+        let jobs = qmp.execute_io("query-jobs", json!({})).await?;
         let Some(job) = jobs.as_array().into_iter().flatten().find(|job| job["id"] == id) else {
             return Ok(());
         };
         // QEMU refuses both if the job has moved on, or somebody else has done the same.
         if job["status"] == "concluded" {
-            let _ = qmp
-                .execute_raw("job-dismiss", json!({ "id": id }), COMMAND_TIMEOUT)
-                .await;
+            let _ = qmp.execute_io("job-dismiss", json!({ "id": id })).await;
             let error = job["error"].as_str().filter(|_| !is_cancelled && !should_cancel());
             return error.map_or(Ok(()), |error| Err(failed(error)));
         }
         if !is_cancelled && should_cancel() {
-            let _ = qmp
-                .execute_raw("job-cancel", json!({ "id": id }), COMMAND_TIMEOUT)
-                .await;
+            let _ = qmp.execute_io("job-cancel", json!({ "id": id })).await;
             is_cancelled = true;
         }
         if job["current-progress"] != progress {
@@ -269,8 +259,7 @@ pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), Laye
         let Some(unused) = graph.roots().find(|node| node.starts_with(&prefix)) else {
             break;
         };
-        qmp.execute_raw("blockdev-del", json!({ "node-name": unused }), COMMAND_TIMEOUT)
-            .await?;
+        qmp.execute_io("blockdev-del", json!({ "node-name": unused })).await?;
     }
     Ok(())
 }

@@ -100,10 +100,7 @@ async fn check_boot_files(spec: &VmSpec, host: &QemuCapabilities) -> Vec<Preflig
     if let Firmware::Uefi { secure_boot } = spec.firmware {
         match host.uefi.for_boot(secure_boot) {
             Some(firmware) => files.push(("firmware", &firmware.code)),
-            None => refusals.push(PreflightError::new(
-                "firmware",
-                PreflightReason::NoFirmware { secure_boot },
-            )),
+            None => refusals.push(PreflightReason::NoFirmware { secure_boot }.at("firmware")),
         }
     }
     for (field, path) in files {

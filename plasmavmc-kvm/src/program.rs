@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
 use crate::launcher::Launch;
+use crate::refused::{PreflightError, PreflightReason};
 
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 /// Enough of an error message to understand it.
@@ -51,6 +52,18 @@ pub(crate) enum ProgramError {
     Failed { message: String },
 }
 
+impl ProgramError {
+    /// The refusal for a program that is missing or does not work.
+    pub fn refusal(&self, field: &str, program: &Path) -> PreflightError {
+        let program = program.display().to_string();
+        let problem = self.to_string();
+        match self {
+            Self::Missing { .. } => PreflightReason::ProgramMissing { program }.at(field),
+            _ => PreflightReason::ProgramFailed { program, problem }.at(field),
+        }
+    }
+}
+
 /// Runs a program and returns what it wrote to its standard output.
 pub(crate) async fn run(
     program: &Path,
@@ -83,16 +96,12 @@ pub(crate) async fn run(
             timeout: limits.timeout,
         }),
         Ok(Err(source)) => Err(start_error(source)),
-        Ok(Ok(ProgramOutput { output, .. })) if exceeds(&output, MAX_OUTPUT_BYTES) => {
-            Err(ProgramError::OutputTooLong {
-                program: program.to_owned(),
-            })
-        }
-        Ok(Ok(ProgramOutput {
-            output, success: true, ..
-        })) => Ok(output),
-        Ok(Ok(ProgramOutput { message, .. })) => Err(ProgramError::Failed {
-            message: String::from_utf8_lossy(&message).trim().to_owned(),
+        Ok(Ok(output)) if exceeds(&output.stdout, MAX_OUTPUT_BYTES) => Err(ProgramError::OutputTooLong {
+            program: program.to_owned(),
+        }),
+        Ok(Ok(output)) if output.status.success() => Ok(output.stdout),
+        Ok(Ok(output)) => Err(ProgramError::Failed {
+            message: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         }),
     }
 }
@@ -112,27 +121,16 @@ fn apply_limits(child: &Child, limits: ProcessLimits) -> io::Result<()> {
     Ok(())
 }
 
-struct ProgramOutput {
-    output: Vec<u8>,
-    message: Vec<u8>,
-    success: bool,
-}
-
-async fn collect_output(child: &mut Child) -> io::Result<ProgramOutput> {
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (output, message) = tokio::try_join!(
-        read_at_most(stdout, MAX_OUTPUT_BYTES),
-        read_at_most(stderr, MAX_STDERR_BYTES)
+async fn collect_output(child: &mut Child) -> io::Result<Output> {
+    let (stdout, stderr) = tokio::try_join!(
+        read_at_most(child.stdout.take(), MAX_OUTPUT_BYTES),
+        read_at_most(child.stderr.take(), MAX_STDERR_BYTES)
     )?;
-    if exceeds(&output, MAX_OUTPUT_BYTES) {
+    if exceeds(&stdout, MAX_OUTPUT_BYTES) {
         child.start_kill()?;
     }
-    let success = child.wait().await?.success();
-    Ok(ProgramOutput {
-        output,
-        message,
-        success,
-    })
+    let status = child.wait().await?;
+    Ok(Output { status, stdout, stderr })
 }
 
 /// Reads one byte more than the limit, to show that there was more. The pipe is closed then, which ends the writer.

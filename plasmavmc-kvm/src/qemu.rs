@@ -43,7 +43,7 @@ impl Qemu {
             .first()
             .map(|program| program.display().to_string())
             .unwrap_or_default();
-        Err(PreflightError::new("qemu", PreflightReason::ProgramMissing { program }))
+        Err(PreflightReason::ProgramMissing { program }.at("qemu"))
     }
 
     fn from_version_output(program: PathBuf, output: &[u8]) -> Result<Self, PreflightError> {
@@ -52,10 +52,7 @@ impl Qemu {
             return Err(program_failed(&program, "did not report its version".to_owned()));
         };
         if version < QemuVersion::MIN_SUPPORTED {
-            return Err(PreflightError::new(
-                "qemu",
-                PreflightReason::QemuTooOld { found: version },
-            ));
+            return Err(PreflightReason::QemuTooOld { found: version }.at("qemu"));
         }
         let machines = OnceCell::new();
         Ok(Self {
@@ -81,10 +78,7 @@ impl Qemu {
         }
         let newest = newest_machine_type(known, machine.family());
         let machine = machine.clone();
-        Err(PreflightError::new(
-            "machine",
-            PreflightReason::UnknownMachine { machine, newest },
-        ))
+        Err(PreflightReason::UnknownMachine { machine, newest }.at("machine"))
     }
 
     async fn read_machines(&self) -> Result<Vec<String>, PreflightError> {
@@ -121,7 +115,7 @@ fn newest_machine_type(known: &[String], family: MachineFamily) -> Option<String
 
 fn program_failed(program: &Path, problem: String) -> PreflightError {
     let program = program.display().to_string();
-    PreflightError::new("qemu", PreflightReason::ProgramFailed { program, problem })
+    PreflightReason::ProgramFailed { program, problem }.at("qemu")
 }
 
 #[cfg(test)]

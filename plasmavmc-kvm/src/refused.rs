@@ -13,6 +13,7 @@ use crate::version::QemuVersion;
 
 /// What was refused, why, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{field} {reason}. {}", reason.remedy())]
 pub struct PreflightError {
     /// As the caller wrote it: `disks[1].location`. For a program of the host: `qemu`, `qemu-img`.
     pub field: String,
@@ -163,13 +164,12 @@ impl PreflightError {
     }
 }
 
-impl fmt::Display for PreflightError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}. {}", self.field, self.reason, self.remedy())
-    }
-}
-
 impl PreflightReason {
+    /// The refusal of `field` for this reason.
+    pub(crate) fn at(self, field: impl Into<String>) -> PreflightError {
+        PreflightError::new(field, self)
+    }
+
     fn remedy(&self) -> String {
         match self {
             Self::ProgramMissing { program } if program.ends_with("qemu-img") => "Install qemu-utils.".to_owned(),

@@ -14,7 +14,7 @@ use tokio::process::{Child, Command};
 
 use crate::launcher::Launch;
 use crate::program::{ProcessLimits, ProgramError, run};
-use crate::refused::{PreflightError, PreflightReason};
+use crate::refused::PreflightError;
 
 const PROGRAM: &str = "swtpm";
 /// Newer versions shut the TPM down when its QEMU has gone, unless they get this flag. That writes its state.
@@ -30,16 +30,12 @@ pub struct Tpm {
 impl Tpm {
     /// Starts a TPM with its state in this directory, which has to exist. An empty one becomes a new TPM.
     pub async fn start(state: &Path) -> Result<Self, PreflightError> {
-        let features = run(
-            Path::new(PROGRAM),
-            ["socket", "--tpm2", "--print-capabilities"],
-            ProcessLimits::QUICK,
-        )
-        .await;
-        let features = features.map_err(|error| preflight_error(&error))?;
+        let path = Path::new(PROGRAM);
+        let features = run(path, ["socket", "--tpm2", "--print-capabilities"], ProcessLimits::QUICK).await;
+        let features = features.map_err(|error| error.refusal("tpm", path))?;
         let failed = |source| {
             let program = PROGRAM.into();
-            preflight_error(&ProgramError::Start { program, source })
+            ProgramError::Start { program, source }.refusal("tpm", path)
         };
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
         let mut command = Command::new(PROGRAM);
@@ -84,16 +80,4 @@ impl Drop for Tpm {
             let _ = process.start_kill();
         }
     }
-}
-
-fn preflight_error(error: &ProgramError) -> PreflightError {
-    let program = PROGRAM.to_owned();
-    let reason = match error {
-        ProgramError::Missing { .. } => PreflightReason::ProgramMissing { program },
-        error => PreflightReason::ProgramFailed {
-            program,
-            problem: error.to_string(),
-        },
-    };
-    PreflightError::new("tpm", reason)
 }

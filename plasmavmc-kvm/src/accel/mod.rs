@@ -29,7 +29,7 @@ pub use decision::{
     AccelDecision, AccelSelectionError, AccelSetting, Accelerator, KvmProbeOutcome, check_architecture, decide,
 };
 pub use processor::processor;
-pub use trial::{TRIAL_TIMEOUT, TrialError};
+pub use trial::{TRIAL_TIMEOUT, TrialError, run_trial};
 
 const KVM_DEVICE: &str = "/dev/kvm";
 /// The extension of an empty file that says that KVM has run a guest on this host.
@@ -147,12 +147,6 @@ async fn outcome(target: ProbeTarget<'_>, cache_file: &Path) -> Result<(KvmProbe
         tracing::warn!(file = %cache_file.display(), %error, "failed to save the KVM test result; the test will run again at the next start");
     }
     Ok((outcome, false))
-}
-
-/// Runs the trial guest with one accelerator, bypassing the cache. With TCG the trial always succeeds, which shows that
-/// a failure with KVM is caused by KVM.
-pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Result<KvmProbeOutcome, TrialError> {
-    trial::run(target.program, accelerator, target.machine, target.cpu).await
 }
 
 #[cfg(test)]

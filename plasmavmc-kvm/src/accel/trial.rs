@@ -23,7 +23,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, timeout_at};
 
 use super::decision::{Accelerator, KvmProbeOutcome};
-use super::firmware;
+use super::{ProbeTarget, firmware};
 use crate::launcher::Launch;
 
 /// For QEMU to get ready, which says nothing about the accelerator.
@@ -48,12 +48,10 @@ pub enum TrialError {
 }
 
 /// Runs the guest with exactly this machine type and CPU model.
-pub async fn run(
-    program: &Path,
-    accelerator: Accelerator,
-    machine: &str,
-    cpu: &str,
-) -> Result<KvmProbeOutcome, TrialError> {
+///
+/// Bypasses the cache. With TCG the trial always succeeds, which shows that a failure with KVM is caused by KVM.
+pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Result<KvmProbeOutcome, TrialError> {
+    let ProbeTarget { program, machine, cpu } = target;
     let mut rom = tempfile::NamedTempFile::new().map_err(|source| TrialError::Firmware { source })?;
     rom.write_all(&firmware::image())
         .map_err(|source| TrialError::Firmware { source })?;
@@ -149,12 +147,10 @@ fn error_line(said: &str) -> String {
         .rfind(|line| !line.contains("warning:"))
         .or_else(|| lines().next_back());
     let line = line.unwrap_or_default();
-    let line = line.split_once(": ").map_or(
-        line,
-        |(program, rest)| {
-            if program.contains("qemu") { rest } else { line }
-        },
-    );
+    let line = match line.split_once(": ") {
+        Some((program, rest)) if program.contains("qemu") => rest,
+        _ => line,
+    };
     line.chars().filter(|letter| !letter.is_control()).collect()
 }
 

@@ -135,12 +135,11 @@ fn write_flash(
     resources: &VmResources,
     arguments: &mut ArgvBuilder,
 ) -> Result<(), PreflightError> {
-    let missing = || PreflightError::new("firmware", PreflightReason::NoFirmware { secure_boot });
+    let missing = || PreflightReason::NoFirmware { secure_boot }.at("firmware");
     let firmware = host.uefi.for_boot(secure_boot).ok_or_else(missing)?;
     let vars = resources.uefi_vars.as_deref().ok_or_else(missing)?;
     let flash = |name: &str, path: &str, read_only: bool| {
-        QemuObject::new("driver", "file")
-            .with("node-name", name)
+        QemuObject::block_node("file", name)
             .with("filename", path)
             .with("locking", "on")
             .with("read-only", read_only)
@@ -167,10 +166,7 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), Pr
             // For a multiboot kernel, QEMU parses it as a list of files.
             let text = text.to_owned();
             let problem = "contains a comma (not allowed in an initrd path)";
-            return Err(PreflightError::new(
-                field,
-                PreflightReason::UnsafeText { text, problem },
-            ));
+            return Err(PreflightReason::UnsafeText { text, problem }.at(field));
         }
         arguments.plain("-initrd", text);
     }
@@ -200,9 +196,7 @@ pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: 
     arguments.plain("-serial", "chardev:console");
 
     let family = spec.machine.family();
-    let bus = QemuObject::new("driver", "virtio-serial-pci")
-        .with("id", "channels")
-        .with("max_ports", 4);
+    let bus = QemuObject::device("virtio-serial-pci", "channels").with("max_ports", 4);
     arguments.json("-device", &PciAddress::fixed(family, "0x03").apply(bus));
     let ports = [
         ("qga", file::AGENT_SOCKET, AGENT_PORT),
@@ -210,8 +204,7 @@ pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: 
     ];
     for (number, (id, path, name)) in (1..).zip(ports) {
         arguments.plain("-chardev", chardev(id, &[("path", path), reconnect]));
-        let port = QemuObject::new("driver", "virtserialport")
-            .with("id", format!("{id}-port"))
+        let port = QemuObject::device("virtserialport", format!("{id}-port"))
             .with("bus", "channels.0")
             .with("nr", number)
             .with("chardev", id)
@@ -249,25 +242,23 @@ pub(super) fn write_single_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
         arguments.json("-device", &PciAddress::fixed(family, addr).apply(device));
     };
     if spec.display == Display::Vnc {
-        device("0x02", QemuObject::new("driver", "VGA").with("id", "screen"));
+        device("0x02", QemuObject::device("VGA", "screen"));
     }
     if spec.rng {
         device(
             "0x04",
-            QemuObject::new("driver", "virtio-rng-pci")
-                .with("id", "rng")
-                .with("rng", "entropy"),
+            QemuObject::device("virtio-rng-pci", "rng").with("rng", "entropy"),
         );
     }
     if spec.balloon {
-        let balloon = QemuObject::new("driver", "virtio-balloon-pci").with("id", "balloon");
+        let balloon = QemuObject::device("virtio-balloon-pci", "balloon");
         device("0x05", balloon.with("deflate-on-oom", true));
     }
     if spec.watchdog == GuestWatchdog::I6300esb {
-        device("0x07", QemuObject::new("driver", "i6300esb").with("id", "watchdog"));
+        device("0x07", QemuObject::device("i6300esb", "watchdog"));
     }
     if spec.pvpanic {
-        arguments.json("-device", &QemuObject::new("driver", "pvpanic").with("id", "panic"));
+        arguments.json("-device", &QemuObject::device("pvpanic", "panic"));
     }
     if spec.display == Display::Vnc {
         arguments.plain("-vnc", format!("unix:{}", file::VNC_SOCKET));
@@ -278,7 +269,7 @@ pub(super) fn write_tpm(descriptor: i32, arguments: &mut ArgvBuilder) {
     arguments.plain("-chardev", chardev("tpm-socket", &[("fd", &descriptor.to_string())]));
     let backend = [("type", "emulator"), ("id", "tpm-state"), ("chardev", "tpm-socket")];
     arguments.keyed("-tpmdev", &backend);
-    let device = QemuObject::new("driver", "tpm-crb").with("id", "tpm");
+    let device = QemuObject::device("tpm-crb", "tpm");
     arguments.json("-device", &device.with("tpmdev", "tpm-state"));
 }
 
@@ -296,24 +287,19 @@ pub(super) fn write_entropy(spec: &VmSpec, arguments: &mut ArgvBuilder) {
 /// disks keep the names that they have without it.
 pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilder) {
     arguments.keyed("-smbios", &[("type", "1"), ("serial", serial)]);
-    let file = QemuObject::new("driver", "file")
-        .with("node-name", "seed-file")
+    let file = QemuObject::block_node("file", "seed-file")
         .with("filename", file::SEED)
         .with("read-only", true);
-    let node = QemuObject::new("driver", "raw")
-        .with("node-name", "seed")
+    let node = QemuObject::block_node("raw", "seed")
         .with("file", "seed-file")
         .with("read-only", true);
     arguments.json("-blockdev", &file);
     arguments.json("-blockdev", &node);
-    let device = QemuObject::new("driver", "virtio-blk-pci")
-        .with("id", "seed")
-        .with("drive", "seed");
+    let device = QemuObject::device("virtio-blk-pci", "seed").with("drive", "seed");
     let family = spec.machine.family();
     let address = match family {
         MachineFamily::Q35 => {
-            let port = QemuObject::new("driver", "pcie-root-port")
-                .with("id", "seed-port")
+            let port = QemuObject::device("pcie-root-port", "seed-port")
                 .with("chassis", SEED_CHASSIS)
                 .with("port", SEED_CHASSIS)
                 .with("io-reserve", 0);
@@ -329,13 +315,11 @@ pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilde
 }
 
 pub(super) fn scsi_controller(family: MachineFamily) -> QemuObject {
-    let controller = QemuObject::new("driver", "virtio-scsi-pci").with("id", SCSI_ID);
+    let controller = QemuObject::device("virtio-scsi-pci", SCSI_ID);
     PciAddress::fixed(family, "0x06").apply(controller)
 }
 
 pub(super) fn sata_controller(family: MachineFamily, controller: usize, id: String) -> QemuObject {
-    let device = QemuObject::new("driver", "ich9-ahci")
-        .with("id", id)
-        .with("multifunction", true);
+    let device = QemuObject::device("ich9-ahci", id).with("multifunction", true);
     PciAddress::fixed(family, &format!("0x08.{controller:#x}")).apply(device)
 }

@@ -62,18 +62,13 @@ impl ImageAccess {
     }
 
     fn file_node(&self, name: &str, path: &str, medium: ImageMedium) -> QemuObject {
-        let driver = match medium {
-            ImageMedium::File => "file",
-            ImageMedium::BlockDevice => "host_device",
-        };
         let aio = match self.aio {
             DiskAio::Threads => "threads",
             DiskAio::Native => "native",
             DiskAio::IoUring => "io_uring",
         };
         // Without `locking`, QEMU silently runs without locks where the file system does not support them.
-        let node = QemuObject::new("driver", driver)
-            .with("node-name", name)
+        let node = QemuObject::block_node(medium.driver(), name)
             .with("filename", path)
             .with("locking", "on")
             .with("aio", aio);
@@ -81,9 +76,7 @@ impl ImageAccess {
     }
 
     fn format_node(&self, name: &str, format: DiskFormat, file: &str, backing: Option<&str>) -> QemuObject {
-        let node = QemuObject::new("driver", &FormatName(format).to_string())
-            .with("node-name", name)
-            .with("file", file);
+        let node = QemuObject::block_node(&FormatName(format).to_string(), name).with("file", file);
         let node = match format {
             DiskFormat::Qcow2 => node.with("backing", backing.map_or(Value::Null, Value::from)),
             DiskFormat::Raw => node,
@@ -114,8 +107,7 @@ pub fn drive_node(disk: &Disk, resources: &VmResources) -> String {
 
 /// The node above a disk that can have replicas. `below` is the disk itself, or the set of the disk and its replicas.
 fn top_node_object(disk: &Disk, below: &str) -> QemuObject {
-    QemuObject::new("driver", "raw")
-        .with("node-name", top_node(&disk.name))
+    QemuObject::block_node("raw", top_node(&disk.name))
         .with("file", below)
         .with("discard", discard_option(disk.discard))
 }
@@ -221,10 +213,7 @@ pub(super) fn drive_nodes(
     if resources.copies && is_replicable(disk) {
         // Under a SCSI controller with a thread of its own, QEMU 7.2 aborts when a replica joins.
         if disk.bus != DiskBus::VirtioBlk {
-            return Err(PreflightError::new(
-                format!("{field}.bus"),
-                PreflightReason::BusNotReplicable,
-            ));
+            return Err(PreflightReason::BusNotReplicable.at(format!("{field}.bus")));
         }
         nodes.push(top_node_object(disk, &disk_node(&disk.name)));
     }
@@ -290,8 +279,7 @@ pub(super) fn disk_device(
         DiskBus::Sata => "ide-hd",
     };
     let is_write_back = !matches!(disk.cache, DiskCache::Writethrough | DiskCache::Directsync);
-    let device = QemuObject::new("driver", driver)
-        .with("id", disk_device_id(&disk.name))
+    let device = QemuObject::device(driver, disk_device_id(&disk.name))
         .with("drive", drive_node(disk, resources))
         .with("write-cache", if is_write_back { "on" } else { "off" })
         // A write error pauses the guest, which can continue once there is space again, or without the replica that
@@ -306,8 +294,7 @@ pub(super) fn disk_device(
 
 pub(super) fn cdrom_device(cdrom: &Cdrom, number: usize, boot_index: Option<usize>) -> QemuObject {
     let drive = cdrom.image.as_ref().map(|_| disk_node(&cdrom.name));
-    let device = QemuObject::new("driver", "ide-cd")
-        .with("id", disk_device_id(&cdrom.name))
+    let device = QemuObject::device("ide-cd", disk_device_id(&cdrom.name))
         .with_some("drive", drive)
         .with_some("bootindex", boot_index);
     DiskAttachment::Sata(number).apply(device)

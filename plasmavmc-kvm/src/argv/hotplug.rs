@@ -37,7 +37,7 @@ pub fn plug_disk(
     resources: &VmResources,
 ) -> Result<DiskPlug, PreflightError> {
     let field = format!("disks[{}]", disk.name);
-    let refuse = |problem| PreflightError::new(format!("{field}.bus"), PreflightReason::NotHotPluggable { problem });
+    let refuse = |problem| PreflightReason::NotHotPluggable { problem }.at(format!("{field}.bus"));
     let nodes = drive_nodes(disk, &field, resources)?;
     let attachment = match disk.bus {
         DiskBus::VirtioBlk => DiskAttachment::Pci(slots.allocate(machine, HotplugKind::Disk, &disk.name, &field)?),
@@ -75,10 +75,7 @@ pub fn plug_nic(
     if nic.model != NicModel::Virtio {
         let problem = "only virtio cards support hotplug; other models need I/O space that is assigned at \
              boot";
-        return Err(PreflightError::new(
-            format!("{field}.model"),
-            PreflightReason::NotHotPluggable { problem },
-        ));
+        return Err(PreflightReason::NotHotPluggable { problem }.at(format!("{field}.model")));
     }
     let netdev = netdev(nic, &field, tap_names)?;
     let address = slots.allocate(machine, HotplugKind::Nic, &nic.name, &field)?;

@@ -136,6 +136,15 @@ pub enum ImageMedium {
     BlockDevice,
 }
 
+impl ImageMedium {
+    pub(crate) fn driver(self) -> &'static str {
+        match self {
+            Self::File => "file",
+            Self::BlockDevice => "host_device",
+        }
+    }
+}
+
 impl VmResources {
     /// See [`ResolvedImage::layers`].
     pub fn layers(&self, location: &DiskLocation) -> &[VolumeLayer] {
@@ -166,7 +175,7 @@ impl VmResources {
             DiskLocation::File { path } => Ok((path, ImageMedium::File)),
             DiskLocation::Volume { .. } => {
                 let location = location.clone();
-                Err(PreflightError::new(field, PreflightReason::Unresolved { location }))
+                Err(PreflightReason::Unresolved { location }.at(field))
             }
         }
     }
@@ -334,5 +343,5 @@ fn find_slot(
 ) -> Result<slots::PciAddress, PreflightError> {
     let machine = spec.machine.clone();
     let found = slots.find(machine.family(), kind, name);
-    found.ok_or_else(|| PreflightError::new(field, PreflightReason::NoSlot { machine, capacity: 0 }))
+    found.ok_or_else(|| PreflightReason::NoSlot { machine, capacity: 0 }.at(field))
 }

@@ -2,26 +2,21 @@
 //!
 //! QEMU does not create taps itself: its sandbox denies it the programs and privileges. It receives open descriptors.
 
-use plasmavmc_types::{Nic, NicModel, NicNetwork};
+use plasmavmc_types::{Nic, NicModel};
 
 use super::names::{netdev_id, nic_device_id};
 use super::option::QemuObject;
 use super::slots::PciAddress;
+use super::tap_count;
 use crate::refused::{PreflightError, PreflightReason};
 
 /// The host's side of a card. `taps` are descriptor numbers, or the names given to descriptors over QMP.
 pub(super) fn netdev(nic: &Nic, field: &str, taps: &[String]) -> Result<QemuObject, PreflightError> {
     let id = netdev_id(&nic.name);
-    let expected = match nic.network {
-        NicNetwork::User => 0,
-        NicNetwork::Named(_) | NicNetwork::Bridge(_) => nic.queues,
-    };
+    let expected = tap_count(nic);
     if taps.len() != usize::from(expected) {
         let given = taps.len();
-        return Err(PreflightError::new(
-            format!("{field}.queues"),
-            PreflightReason::TapCountMismatch { expected, given },
-        ));
+        return Err(PreflightReason::TapCountMismatch { expected, given }.at(format!("{field}.queues")));
     }
     let tap = QemuObject::new("type", "tap").with("id", id.as_str());
     Ok(match taps {
@@ -39,8 +34,7 @@ pub(super) fn nic_device(nic: &Nic, address: PciAddress, boot_index: Option<usiz
     };
     let has_queues = nic.queues > 1;
     let no_rom = boot_index.is_none().then_some("");
-    let device = QemuObject::new("driver", driver)
-        .with("id", nic_device_id(&nic.name))
+    let device = QemuObject::device(driver, nic_device_id(&nic.name))
         .with("netdev", netdev_id(&nic.name))
         .with("mac", nic.mac.to_string())
         .with_some("mq", has_queues.then_some(true))

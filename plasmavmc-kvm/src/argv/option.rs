@@ -56,6 +56,15 @@ impl QemuObject {
         Self(Map::new()).with(kind, name)
     }
 
+    /// A device that the guest sees.
+    pub fn device(driver: &str, id: impl Into<Value>) -> Self {
+        Self::new("driver", driver).with("id", id)
+    }
+
+    pub fn block_node(driver: &str, name: impl Into<Value>) -> Self {
+        Self::new("driver", driver).with("node-name", name)
+    }
+
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.0.insert(key.to_owned(), value.into());
@@ -79,7 +88,7 @@ impl QemuObject {
 pub(super) fn path_text<'a>(field: &str, path: &'a Path) -> Result<&'a str, PreflightError> {
     let refuse = |problem| {
         let text = path.to_string_lossy().into_owned();
-        PreflightError::new(field, PreflightReason::UnsafeText { text, problem })
+        PreflightReason::UnsafeText { text, problem }.at(field)
     };
     let text = path.to_str().ok_or_else(|| refuse("is not UTF-8"))?;
     if text.contains(char::is_control) {

@@ -142,16 +142,10 @@ impl PciSlots {
         let free = (next..capacity)
             .chain(0..next.min(capacity))
             .find(|index| !taken.contains_key(index));
-        let machine = machine.clone();
-        let index = free.ok_or_else(|| {
-            PreflightError::new(
-                field,
-                PreflightReason::NoSlot {
-                    machine: machine.clone(),
-                    capacity,
-                },
-            )
-        })?;
+        let Some(index) = free else {
+            let machine = machine.clone();
+            return Err(PreflightReason::NoSlot { machine, capacity }.at(field));
+        };
         taken.insert(index, name.clone());
         Ok(Self::address(machine.family(), kind, index))
     }
@@ -196,8 +190,7 @@ impl PciSlots {
                     first + index / PORTS_PER_ADDRESS,
                     index % PORTS_PER_ADDRESS
                 );
-                let port = QemuObject::new("driver", "pcie-root-port")
-                    .with("id", port_id(*kind, index))
+                let port = QemuObject::device("pcie-root-port", port_id(*kind, index))
                     .with("bus", "pcie.0")
                     .with("addr", addr)
                     .with("multifunction", true)

@@ -32,7 +32,7 @@ pub(super) struct Inbox {
     filled: Notify,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct InboxState {
     entries: VecDeque<ChannelEvent>,
     bytes: usize,
@@ -45,11 +45,8 @@ impl Inbox {
     pub fn new(limit_bytes: usize) -> Self {
         Self {
             state: Mutex::new(InboxState {
-                entries: VecDeque::new(),
-                bytes: 0,
                 limit_bytes,
-                lost_bytes: 0,
-                closed: false,
+                ..InboxState::default()
             }),
             filled: Notify::new(),
         }

@@ -58,24 +58,23 @@ struct ShortAddress {
     _directory: Option<OwnedFd>,
 }
 
-fn socket_error(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> SocketError {
-    move |source| match source.kind() {
-        io::ErrorKind::NotFound => SocketError::Missing { path: path.to_owned() },
-        io::ErrorKind::ConnectionRefused => SocketError::Refused { path: path.to_owned() },
-        io::ErrorKind::WouldBlock => SocketError::NotAccepting { path: path.to_owned() },
-        _ => SocketError::Io {
-            path: path.to_owned(),
-            action,
-            source,
-        },
+fn socket_error<E: Into<io::Error>>(path: &Path, action: &'static str) -> impl FnOnce(E) -> SocketError {
+    move |source| {
+        let source: io::Error = source.into();
+        let path = path.to_owned();
+        match source.kind() {
+            io::ErrorKind::NotFound => SocketError::Missing { path },
+            io::ErrorKind::ConnectionRefused => SocketError::Refused { path },
+            io::ErrorKind::WouldBlock => SocketError::NotAccepting { path },
+            _ => SocketError::Io { path, action, source },
+        }
     }
 }
 
 fn short_address(path: &Path, action: &'static str) -> Result<ShortAddress, SocketError> {
-    let address = |path: &Path| SocketAddrUnix::new(path).map_err(io::Error::from);
     if path.as_os_str().len() <= ADDRESS_BYTES {
         return Ok(ShortAddress {
-            address: address(path).map_err(socket_error(path, action))?,
+            address: SocketAddrUnix::new(path).map_err(socket_error(path, action))?,
             _directory: None,
         });
     }
@@ -84,9 +83,7 @@ fn short_address(path: &Path, action: &'static str) -> Result<ShortAddress, Sock
         .ok_or_else(|| SocketError::NoName { path: path.to_owned() })?;
     let parent = path.parent().unwrap_or(Path::new("/"));
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let directory = rustix::fs::open(parent, flags, Mode::empty())
-        .map_err(io::Error::from)
-        .map_err(socket_error(path, action))?;
+    let directory = rustix::fs::open(parent, flags, Mode::empty()).map_err(socket_error(path, action))?;
     let prefix = format!("/proc/self/fd/{}", directory.as_raw_fd());
     let short = Path::new(&prefix).join(name);
     if short.as_os_str().len() > ADDRESS_BYTES {
@@ -96,16 +93,14 @@ fn short_address(path: &Path, action: &'static str) -> Result<ShortAddress, Sock
         });
     }
     Ok(ShortAddress {
-        address: address(&short).map_err(socket_error(path, action))?,
+        address: SocketAddrUnix::new(&short).map_err(socket_error(path, action))?,
         _directory: Some(directory),
     })
 }
 
 fn new_socket(path: &Path, action: &'static str) -> Result<OwnedFd, SocketError> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
-        .map_err(io::Error::from)
-        .map_err(socket_error(path, action))
+    rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).map_err(socket_error(path, action))
 }
 
 /// Connects without waiting: if the peer's queue is full, the error is `NotAccepting`.
@@ -113,9 +108,7 @@ pub(crate) fn connect(path: &Path) -> Result<UnixStream, SocketError> {
     const ACTION: &str = "connect to";
     let reachable = short_address(path, ACTION)?;
     let socket = new_socket(path, ACTION)?;
-    rustix::net::connect(&socket, &reachable.address)
-        .map_err(io::Error::from)
-        .map_err(socket_error(path, ACTION))?;
+    rustix::net::connect(&socket, &reachable.address).map_err(socket_error(path, ACTION))?;
     UnixStream::from_std(socket.into()).map_err(socket_error(path, ACTION))
 }
 
@@ -153,9 +146,7 @@ impl Listener {
         }
         let reachable = short_address(&new_path, ACTION)?;
         let socket = new_socket(path, ACTION)?;
-        rustix::net::bind(&socket, &reachable.address)
-            .map_err(io::Error::from)
-            .map_err(socket_error(path, ACTION))?;
+        rustix::net::bind(&socket, &reachable.address).map_err(socket_error(path, ACTION))?;
         let offered = listen_and_rename(socket, &new_path, path, owner);
         if offered.is_err() {
             // The first error is the one to report.

@@ -131,20 +131,11 @@ impl ChannelTask {
     }
 
     fn handle_io(&mut self, ready: io::Result<tokio::io::Ready>) {
-        let ended = match ready {
-            Ok(ready) => {
-                let read = if ready.is_readable() {
-                    self.drain()
-                } else {
-                    StreamState::Open
-                };
-                if ready.is_writable() {
-                    self.write();
-                }
-                read == StreamState::Ended
-            }
-            Err(_) => true,
-        };
+        let Ok(ready) = ready else { return self.end_session() };
+        let ended = ready.is_readable() && self.drain() == StreamState::Ended;
+        if ready.is_writable() {
+            self.write();
+        }
         if ended {
             self.end_session();
         }

@@ -77,31 +77,16 @@ impl<'a> GuestFileWriter<'a> {
 
     /// Gives the file its name, and replaces an older one. `mode` 0: the permissions of the older one, or 0644.
     pub async fn commit(self, mode: u32) -> Result<(), GuestFileError> {
-        let Self {
-            agent,
-            file,
-            partial,
-            path,
-        } = self;
-        let committed = async {
-            file.finish(CHUNK_TIMEOUT).await?;
-            let mode = format!("{mode:o}");
-            run_step(
-                agent,
-                FILE_SCRIPT,
-                &path,
-                &["keep", &partial, &path, &mode],
-                COMMIT_TIMEOUT,
-            )
-            .await
+        let mode = format!("{mode:o}");
+        let arguments = ["keep", &self.partial, &self.path, &mode];
+        let committed = match self.file.finish(CHUNK_TIMEOUT).await {
+            Ok(()) => run_step(self.agent, FILE_SCRIPT, &self.path, &arguments, COMMIT_TIMEOUT).await,
+            Err(error) => Err(error.into()),
         };
-        match committed.await {
-            Ok(_) => Ok(()),
-            Err(error) => {
-                remove_partial(agent, &partial).await;
-                Err(error)
-            }
+        if committed.is_err() {
+            remove_partial(self.agent, &self.partial).await;
         }
+        committed.map(drop)
     }
 
     pub async fn discard(self) {

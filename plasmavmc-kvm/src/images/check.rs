@@ -47,10 +47,7 @@ impl QemuImg {
             location: &image.location,
             format: image.format,
             size_mb: None,
-            usage: ImageUsage {
-                writes: false,
-                is_direct,
-            },
+            usage: ImageUsage::read(is_direct),
         });
         let layers: Vec<ChainImage> = std::iter::once(own).chain(backing).collect();
         let mut found = Vec::new();
@@ -81,10 +78,7 @@ impl QemuImg {
             location,
             format: DiskFormat::Raw,
             size_mb: None,
-            usage: ImageUsage {
-                writes: false,
-                is_direct: false,
-            },
+            usage: ImageUsage::READ,
         };
         self.check_layer(&layer, None, resources).await.map(Some)
     }
@@ -106,10 +100,7 @@ impl QemuImg {
                 files = volume_layers(layer, path).await.map_err(refuse)?;
                 let mut lowest = (path, header.clone());
                 for sealed in files.iter().skip(1) {
-                    let usage = ImageUsage {
-                        writes: false,
-                        ..layer.usage
-                    };
+                    let usage = ImageUsage::read(layer.usage.is_direct);
                     let probe = probe_image(&sealed.path, usage).await.map_err(refuse)?;
                     lowest = (&sealed.path, check_qcow2(layer, &sealed.path, &probe).map_err(refuse)?);
                 }
@@ -171,47 +162,27 @@ fn check_raw(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> Result<(),
 }
 
 fn check_qcow2(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> Result<Qcow2Header, PreflightReason> {
-    let path_buf = || path.to_owned();
     let header = Qcow2Header::parse_checked(path, &probe.head)?;
+    let path = path.to_owned();
     if header.is_corrupt {
         let problem = "QEMU marked it as corrupt".to_owned();
-        return Err(PreflightReason::Corrupt {
-            path: path_buf(),
-            problem,
-        });
+        return Err(PreflightReason::Corrupt { path, problem });
     }
     if header.is_encrypted {
         let (expected, found) = (FormatName(layer.format), "an encrypted qcow2".to_owned());
-        return Err(PreflightReason::WrongFormat {
-            path: path_buf(),
-            expected,
-            found,
-        });
+        return Err(PreflightReason::WrongFormat { path, expected, found });
     }
     Ok(header)
 }
 
 fn check_backing(path: &Path, header: &Qcow2Header, below: Option<&Path>) -> Result<(), PreflightReason> {
-    let path_buf = || path.to_owned();
-    match (&header.backing, below) {
-        (None, None) => {}
-        (None, Some(specified)) => {
-            return Err(PreflightReason::BackingUnused {
-                path: path_buf(),
-                specified: specified.to_owned(),
-            });
-        }
-        (Some(_), Some(specified)) if header.is_backed_by(path, specified) => {}
-        (Some(found), specified) => {
-            let (found, specified) = (found.clone(), specified.map(Path::to_owned));
-            return Err(PreflightReason::BackingMismatch {
-                path: path_buf(),
-                found,
-                specified,
-            });
-        }
+    let path = path.to_owned();
+    match (header.backing.clone(), below.map(Path::to_owned)) {
+        (None, None) => Ok(()),
+        (None, Some(specified)) => Err(PreflightReason::BackingUnused { path, specified }),
+        (Some(_), Some(specified)) if header.is_backed_by(&path, &specified) => Ok(()),
+        (Some(found), specified) => Err(PreflightReason::BackingMismatch { path, found, specified }),
     }
-    Ok(())
 }
 
 /// The size of an image from another source need not be a multiple of 1 MiB.

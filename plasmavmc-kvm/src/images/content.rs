@@ -5,6 +5,7 @@ use std::path::Path;
 use plasmavmc_types::Disk;
 
 use super::make::virtual_size;
+use super::probe::ImageUsage;
 use super::{QemuImg, VerifiedDisk};
 use crate::argv::VmResources;
 use crate::refused::PreflightError;
@@ -27,7 +28,7 @@ impl QemuImg {
         resources: &VmResources,
     ) -> Result<DiskContent, PreflightError> {
         let (path, _) = resources.resolve(field, &disk.location)?;
-        let size_bytes = virtual_size(field, path, disk.format, false).await?.bytes;
+        let size_bytes = virtual_size(field, path, disk.format, ImageUsage::READ).await?.bytes;
         // A disk whose desired size has increased grows only at the next start of its VM.
         let found = Disk {
             size_mb: size_bytes.div_ceil(1 << 20),

@@ -78,17 +78,13 @@ pub async fn ensure_uefi_vars(
     copy: &Path,
     earlier: &[PathBuf],
 ) -> Result<UefiVarsOutcome, ImageError> {
-    let intended = ImageUsage {
-        writes: true,
-        is_direct: false,
-    };
     let refuse = |reason| ImageError::from(PreflightError::new("firmware", reason));
     let template = tokio::fs::metadata(&firmware.vars_template).await;
     let template_bytes = template.ok().map(|file| file.len());
     let fits = |probe: &ProbedImage| {
         probe.medium == ImageMedium::File && template_bytes.is_none_or(|bytes| bytes == probe.bytes)
     };
-    match probe_image(copy, intended).await {
+    match probe_image(copy, ImageUsage::WRITE).await {
         Ok(probe) if probe.medium != ImageMedium::File => {
             return Err(refuse(PreflightReason::NotAFile { path: copy.to_owned() }));
         }
@@ -98,7 +94,7 @@ pub async fn ensure_uefi_vars(
         Err(reason) => return Err(refuse(reason)),
     }
     for path in earlier {
-        match probe_image(path, intended).await {
+        match probe_image(path, ImageUsage::WRITE).await {
             Ok(probe) if fits(&probe) => {
                 copy_or_move(path, copy, true).await?;
                 return Ok(UefiVarsOutcome::Kept);

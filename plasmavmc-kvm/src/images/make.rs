@@ -69,27 +69,16 @@ impl QemuImg {
     ) -> Result<(), ImageError> {
         let (base, format) = base;
         let refuse = |reason| PreflightError::new(field, reason);
-        let ImageSize {
-            bytes: base_bytes,
-            medium,
-        } = virtual_size(field, base, format, false).await.map_err(backing_in_use)?;
-        let base_mb = base_bytes.div_ceil(MIB);
-        let size_mb = size_mb.unwrap_or(base_mb);
-        if size_mb < base_mb {
-            let (path, requested_bytes) = (base.to_owned(), size_mb.saturating_mul(MIB));
-            let found_bytes = base_bytes;
-            return Err(refuse(PreflightReason::WouldShrink {
-                path,
-                requested_bytes,
-                found_bytes,
-            })
-            .into());
-        }
+        let found = virtual_size(field, base, format, ImageUsage::READ)
+            .await
+            .map_err(backing_in_use)?;
+        let size_mb = size_mb.unwrap_or(found.bytes.div_ceil(MIB));
+        found.check_fits(base, size_mb.saturating_mul(MIB)).map_err(refuse)?;
         let Some(text) = base.to_str().filter(|_| base.is_absolute()) else {
             let (text, problem) = (base.to_string_lossy().into_owned(), "is not an absolute UTF-8 path");
             return Err(refuse(PreflightReason::UnsafeText { text, problem }).into());
         };
-        self.inspect(field, base, format, medium)
+        self.inspect(field, base, format, found.medium)
             .await
             .map_err(backing_in_use)?;
         // Hosts that share the directory may have it at different paths. QEMU takes a name with a colon for an address.
@@ -123,26 +112,17 @@ impl QemuImg {
         size_mb: u64,
     ) -> Result<ImageInfo, ImageError> {
         let requested_bytes = size_mb.saturating_mul(MIB);
-        let ImageSize {
-            bytes: found_bytes,
-            medium,
-        } = virtual_size(field, path, format, true).await?;
-        let path_buf = path.to_owned();
-        if requested_bytes < found_bytes {
-            let reason = PreflightReason::WouldShrink {
-                path: path_buf,
-                requested_bytes,
-                found_bytes,
-            };
-            return Err(PreflightError::new(field, reason).into());
-        }
-        if requested_bytes > found_bytes {
-            let node = node_without_backing(field, path, format, medium)?;
+        let found = virtual_size(field, path, format, ImageUsage::WRITE).await?;
+        found
+            .check_fits(path, requested_bytes)
+            .map_err(|reason| reason.at(field))?;
+        if requested_bytes > found.bytes {
+            let node = node_without_backing(field, path, format, found.medium)?;
             let arguments = ["resize", "-q", &node, &requested_bytes.to_string()];
             let resized = run(&self.program, arguments, ProcessLimits::QUICK).await;
             resized.map_err(|error| self.make_error(field, path, requested_bytes, error))?;
         }
-        Ok(self.inspect(field, path, format, medium).await?)
+        Ok(self.inspect(field, path, format, found.medium).await?)
     }
 
     async fn create_with(&self, field: &str, path: &Path, size_mb: u64, arguments: &[&str]) -> Result<(), ImageError> {
@@ -181,10 +161,7 @@ impl QemuImg {
                     requested_bytes,
                 })
             }
-            ProgramError::Failed { message } if message.contains("Failed to get") => {
-                refuse(PreflightReason::InUse { path: path.to_owned() })
-            }
-            ProgramError::Failed { message } => ImageError::Failed {
+            ProgramError::Failed { message } if !message.contains("Failed to get") => ImageError::Failed {
                 path: path.to_owned(),
                 message,
             },
@@ -213,18 +190,28 @@ pub(super) struct ImageSize {
     medium: ImageMedium,
 }
 
+impl ImageSize {
+    fn check_fits(&self, path: &Path, requested_bytes: u64) -> Result<(), PreflightReason> {
+        if requested_bytes < self.bytes {
+            return Err(PreflightReason::WouldShrink {
+                path: path.to_owned(),
+                requested_bytes,
+                found_bytes: self.bytes,
+            });
+        }
+        Ok(())
+    }
+}
+
 /// The size of an image as a guest sees it, read from its header.
 pub(super) async fn virtual_size(
     field: &str,
     path: &Path,
     format: DiskFormat,
-    writes: bool,
+    usage: ImageUsage,
 ) -> Result<ImageSize, PreflightError> {
     let refuse = |reason| PreflightError::new(field, reason);
-    let is_direct = false;
-    let probe = probe_image(path, ImageUsage { writes, is_direct })
-        .await
-        .map_err(refuse)?;
+    let probe = probe_image(path, usage).await.map_err(refuse)?;
     let bytes = match format {
         DiskFormat::Raw => probe.bytes,
         DiskFormat::Qcow2 => {
@@ -353,7 +340,7 @@ fn backing_in_use(refused: PreflightError) -> PreflightError {
     match refused.reason {
         PreflightReason::InUse { path } => {
             let writer = "another process".to_owned();
-            PreflightError::new(refused.field, PreflightReason::BackingInUse { path, writer })
+            PreflightReason::BackingInUse { path, writer }.at(refused.field)
         }
         _ => refused,
     }

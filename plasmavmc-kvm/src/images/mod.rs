@@ -51,20 +51,9 @@ impl QemuImg {
     /// Uses the program at this path, or else the installed one.
     pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let program = program.unwrap_or(Path::new("qemu-img")).to_owned();
-        let name = program.display().to_string();
         match run(&program, ["--version"], ProcessLimits::QUICK).await {
             Ok(_) => Ok(Self { program }),
-            Err(ProgramError::Missing { .. }) => Err(PreflightError::new(
-                "qemu-img",
-                PreflightReason::ProgramMissing { program: name },
-            )),
-            Err(error) => {
-                let problem = error.to_string();
-                Err(PreflightError::new(
-                    "qemu-img",
-                    PreflightReason::ProgramFailed { program: name, problem },
-                ))
-            }
+            Err(error) => Err(error.refusal("qemu-img", &program)),
         }
     }
 
@@ -136,20 +125,12 @@ fn read_head(image: &Path) -> std::io::Result<Vec<u8>> {
 
 /// Refuses an image that a QEMU has open, or that is write-protected because disks are clones of it.
 pub async fn check_unused(image: &Path) -> Result<(), PreflightReason> {
-    let intended = probe::ImageUsage {
-        writes: true,
-        is_direct: false,
-    };
-    probe::probe_image(image, intended).await.map(drop)
+    probe::probe_image(image, probe::ImageUsage::WRITE).await.map(drop)
 }
 
 /// Checks that a read-only file can be read, and returns whether it is a file or a block device.
 pub(crate) async fn check_readable(path: &Path) -> Result<ImageMedium, PreflightReason> {
-    let intended = probe::ImageUsage {
-        writes: false,
-        is_direct: false,
-    };
-    Ok(probe::probe_image(path, intended).await?.medium)
+    Ok(probe::probe_image(path, probe::ImageUsage::READ).await?.medium)
 }
 
 /// Describes an image to `qemu-img` with an explicit format and without a backing file.
@@ -172,19 +153,10 @@ fn node(
 ) -> Result<Value, PreflightError> {
     let Some(text) = path.to_str() else {
         let text = path.to_string_lossy().into_owned();
-        return Err(PreflightError::new(
-            field,
-            PreflightReason::UnsafeText {
-                text,
-                problem: "is not UTF-8",
-            },
-        ));
+        let problem = "is not UTF-8";
+        return Err(PreflightReason::UnsafeText { text, problem }.at(field));
     };
-    let driver = match medium {
-        ImageMedium::File => "file",
-        ImageMedium::BlockDevice => "host_device",
-    };
-    let file = json!({ "driver": driver, "filename": text, "locking": "on" });
+    let file = json!({ "driver": medium.driver(), "filename": text, "locking": "on" });
     let mut node = json!({ "driver": FormatName(format).to_string(), "file": file });
     if format == DiskFormat::Qcow2 {
         node["backing"] = backing;

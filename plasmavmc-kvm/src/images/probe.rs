@@ -30,6 +30,21 @@ pub(super) struct ImageUsage {
     pub is_direct: bool,
 }
 
+impl ImageUsage {
+    pub const READ: Self = Self::read(false);
+    pub const WRITE: Self = Self {
+        writes: true,
+        is_direct: false,
+    };
+
+    pub const fn read(is_direct: bool) -> Self {
+        Self {
+            writes: false,
+            is_direct,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct ProbedImage {
     pub medium: ImageMedium,

@@ -47,10 +47,8 @@ async fn announce(context: &MachineContext, action: MachineAction) {
 /// A guest that is paused for a replica change, or after a failed write, is about to be resumed. That would undo this
 /// pause, so wait until it runs again.
 pub async fn pause(context: &MachineContext, directory: &RuntimeDirectory) -> Result<(), MachineError> {
-    let (qmp, deadline) = (
-        context.qmp(MachineAction::Pause)?,
-        Instant::now() + timeouts::DISK_COMMAND,
-    );
+    let qmp = context.qmp(MachineAction::Pause)?;
+    let deadline = Instant::now() + timeouts::DISK_COMMAND;
     loop {
         let pausing = timeout_at(deadline, context.channels.pause_lock.lock()).await;
         if pausing.is_err() || Instant::now() >= deadline {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 
 use super::error::MachineError;
-use super::{Hypervisor, MachineAction, MachineState, PhaseError, QemuPhase, timeouts};
+use super::{Hypervisor, MachineAction, MachineState, PhaseError, QemuPhase};
 use crate::channel::{Channel, ChannelOptions, Console, HistoryLoader, SocketOwner};
 use crate::guard_client::ProcessHandle;
 use crate::qga::{AgentOptions, QgaClient};
@@ -111,9 +111,7 @@ impl MachineContext {
 
     /// Executes a command whose response does not matter.
     pub async fn command(&self, action: MachineAction, name: &str, arguments: Value) -> Result<(), MachineError> {
-        self.qmp(action)?
-            .execute_raw(name, arguments, timeouts::COMMAND)
-            .await?;
+        self.qmp(action)?.execute(name, arguments).await?;
         Ok(())
     }
 

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use plasmavmc_types::{Disk, DiskBus, Nic, ShortName, VmSpec};
+use plasmavmc_types::{Disk, DiskBus, Nic, ShortName, VmSpec, VmSpecFields};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::context::MachineContext;
 use super::error::MachineError;
-use super::{MachineAction, timeouts};
+use super::timeouts;
 use crate::argv::{
     HotplugKind, ResolvedImage, disk_device_id, disk_node_names, drive_node, netdev_id, nic_device_id, plug_disk,
     plug_nic,
@@ -28,7 +27,7 @@ pub struct RecordEditor {
 }
 
 impl RecordEditor {
-    pub(super) fn write(&self) -> Result<(), MachineError> {
+    fn write(&self) -> Result<(), MachineError> {
         Ok(self.directory.write_record(&self.record)?)
     }
 
@@ -44,19 +43,24 @@ impl RecordEditor {
         done
     }
 
-    pub(super) fn edit(&mut self, change: impl FnOnce(&mut plasmavmc_types::VmSpecFields)) -> Result<(), MachineError> {
+    /// Changes the specification, and writes the record.
+    pub(super) fn commit(&mut self, change: impl FnOnce(&mut VmSpecFields)) -> Result<(), MachineError> {
         self.record.spec = self.record.spec.edit(change)?;
-        Ok(())
+        self.write()
+    }
+
+    pub(super) fn disk(&self, name: &ShortName) -> Result<&Disk, MachineError> {
+        let disk = self.record.spec.disks.iter().find(|disk| disk.name == *name);
+        disk.ok_or_else(|| no_such_device("disk", name))
     }
 }
 
 pub async fn add_disk(
-    context: &MachineContext,
+    qmp: &Qmp,
     editor: &mut RecordEditor,
     disk: Disk,
     images: Vec<ResolvedImage>,
 ) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
     let before = editor.record.clone();
     let added = try_add_disk(qmp, editor, disk, images).await;
     editor.revert_on_error(before, added)
@@ -78,83 +82,54 @@ async fn try_add_disk(
         .retain(|old| !images.iter().any(|new| new.location == old.location));
     record.placed.images.extend(images);
     let plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
-    editor.edit(|fields| fields.disks.push(disk.clone()))?;
-    editor.write()?;
+    editor.commit(|fields| fields.disks.push(disk.clone()))?;
     let added = async {
         for node in &plug.nodes {
-            qmp.execute_raw("blockdev-add", node.clone(), timeouts::DISK_COMMAND)
-                .await?;
+            qmp.execute_io("blockdev-add", node.clone()).await?;
         }
-        qmp.execute_raw("device_add", plug.device.clone(), timeouts::COMMAND)
-            .await
+        qmp.execute("device_add", plug.device.clone()).await
     };
     if let Err(error) = added.await {
         // The last node first, because it uses the others. QEMU refuses to delete a node that was never added, which is
         // fine.
         for node in plug.nodes.iter().rev() {
             let name = json!({ "node-name": node.get("node-name") });
-            let _ = qmp.execute_raw("blockdev-del", name, timeouts::DISK_COMMAND).await;
+            let _ = qmp.execute_io("blockdev-del", name).await;
         }
         return Err(error.into());
     }
     Ok(())
 }
 
-pub async fn remove_disk(
-    context: &MachineContext,
-    editor: &mut RecordEditor,
-    name: &ShortName,
-) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
-    let disks = &editor.record.spec.disks;
-    let Some(disk) = disks.iter().find(|disk| disk.name == *name).cloned() else {
-        return Err(no_such_device("disk", name));
-    };
+pub async fn remove_disk(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
+    let disk = editor.disk(name)?;
     unplug(qmp, &disk_device_id(name)).await?;
-    close_nodes(qmp, &disk).await?;
+    close_nodes(qmp, disk).await?;
     editor.record.slots.release(HotplugKind::Disk, name);
-    editor.edit(|fields| {
+    editor.commit(|fields| {
         fields.disks.retain(|disk| disk.name != *name);
         fields.boot_order.retain(|device| device != name);
-    })?;
-    editor.write()
+    })
 }
 
 async fn close_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
     for node in open_nodes(qmp, disk).await? {
         // Its layers lie between the disk and its images.
         crate::layers::cancel_merge(qmp, &disk.name).await?;
-        qmp.execute_raw("blockdev-del", json!({ "node-name": node }), timeouts::DISK_COMMAND)
-            .await?;
+        qmp.execute_io("blockdev-del", json!({ "node-name": node })).await?;
     }
     Ok(crate::layers::cancel_merge(qmp, &disk.name).await?)
 }
 
 /// The block nodes of a disk that QEMU has, starting with the one that the guest sees.
 async fn open_nodes(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
-    let answer = qmp
-        .execute_raw("query-named-block-nodes", json!({ "flat": true }), timeouts::COMMAND)
-        .await?;
-    let present: Vec<&str> = answer
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|node| node.get("node-name")?.as_str())
-        .collect();
-    let ours = disk_node_names(disk);
-    Ok(ours
-        .into_iter()
-        .filter(|node| present.contains(&node.as_str()))
-        .collect())
+    let answer = qmp.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+    let present = answer.as_array().map(Vec::as_slice).unwrap_or_default();
+    let is_present = |name: &String| present.iter().any(|node| node["node-name"] == *name);
+    Ok(disk_node_names(disk).into_iter().filter(is_present).collect())
 }
 
-pub async fn add_nic(
-    context: &MachineContext,
-    editor: &mut RecordEditor,
-    nic: Nic,
-    taps: Vec<OwnedFd>,
-) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
+pub async fn add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<OwnedFd>) -> Result<(), MachineError> {
     let before = editor.record.clone();
     let added = try_add_nic(qmp, editor, nic, taps).await;
     editor.revert_on_error(before, added)
@@ -167,65 +142,47 @@ async fn try_add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<O
         .collect();
     let record = &mut editor.record;
     let plug = plug_nic(&record.spec.machine, &mut record.slots, &nic, &names)?;
-    editor.edit(|fields| fields.nics.push(nic.clone()))?;
-    editor.write()?;
+    editor.commit(|fields| fields.nics.push(nic.clone()))?;
     let added = async {
         for (name, tap) in names.iter().zip(taps) {
             qmp.getfd(name, tap, timeouts::COMMAND).await?;
         }
-        qmp.execute_raw("netdev_add", plug.netdev, timeouts::COMMAND).await?;
-        qmp.execute_raw("device_add", plug.device, timeouts::COMMAND).await
+        qmp.execute("netdev_add", plug.netdev).await?;
+        qmp.execute("device_add", plug.device).await
     };
     if let Err(error) = added.await {
-        let _ = qmp
-            .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), timeouts::COMMAND)
-            .await;
+        let _ = qmp.execute("netdev_del", json!({ "id": netdev_id(&nic.name) })).await;
         // A tap exists as long as one of its descriptors is open. If the card already owns the descriptor, QEMU
         // refuses, which is fine.
         for name in names {
-            let _ = qmp
-                .execute_raw("closefd", json!({ "fdname": name }), timeouts::COMMAND)
-                .await;
+            let _ = qmp.execute("closefd", json!({ "fdname": name })).await;
         }
         return Err(error.into());
     }
     Ok(())
 }
 
-pub async fn remove_nic(
-    context: &MachineContext,
-    editor: &mut RecordEditor,
-    name: &ShortName,
-) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
+pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
     if !editor.record.spec.nics.iter().any(|nic| nic.name == *name) {
         return Err(no_such_device("network card", name));
     }
     unplug(qmp, &nic_device_id(name)).await?;
-    qmp.execute_raw("netdev_del", json!({ "id": netdev_id(name) }), timeouts::COMMAND)
-        .await?;
+    qmp.execute("netdev_del", json!({ "id": netdev_id(name) })).await?;
     editor.record.slots.release(HotplugKind::Nic, name);
-    editor.edit(|fields| {
+    editor.commit(|fields| {
         fields.nics.retain(|nic| nic.name != *name);
         fields.boot_order.retain(|device| device != name);
-    })?;
-    editor.write()
+    })
 }
 
 /// Removes devices from a record that QEMU does not have: a server died after it wrote the record and before QEMU got
 /// the command.
 pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), MachineError> {
     let present = present_devices(qmp).await?;
-    let spec = editor.record.spec.clone();
-    let lost_disks = spec
-        .disks
-        .iter()
-        .filter(|disk| !present.contains(&disk_device_id(&disk.name)));
-    let lost_nics = spec
-        .nics
-        .iter()
-        .filter(|nic| !present.contains(&nic_device_id(&nic.name)));
-    let (lost_disks, lost_nics): (Vec<&Disk>, Vec<&Nic>) = (lost_disks.collect(), lost_nics.collect());
+    let mut lost_disks = editor.record.spec.disks.clone();
+    lost_disks.retain(|disk| !present.contains(&disk_device_id(&disk.name)));
+    let mut lost_nics = editor.record.spec.nics.clone();
+    lost_nics.retain(|nic| !present.contains(&nic_device_id(&nic.name)));
     if lost_disks.is_empty() && lost_nics.is_empty() {
         return Ok(());
     }
@@ -237,20 +194,17 @@ pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), M
     for nic in &lost_nics {
         tracing::warn!(vm = %editor.record.id, nic = %nic.name, "device is in the runtime record but not in QEMU");
         // QEMU refuses this if the host's side was never added either.
-        let _ = qmp
-            .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), timeouts::COMMAND)
-            .await;
+        let _ = qmp.execute("netdev_del", json!({ "id": netdev_id(&nic.name) })).await;
         editor.record.slots.release(HotplugKind::Nic, &nic.name);
     }
     let is_lost = |name: &ShortName| {
         lost_disks.iter().any(|disk| disk.name == *name) || lost_nics.iter().any(|nic| nic.name == *name)
     };
-    editor.edit(|fields| {
+    editor.commit(|fields| {
         fields.disks.retain(|disk| !is_lost(&disk.name));
         fields.nics.retain(|nic| !is_lost(&nic.name));
         fields.boot_order.retain(|name| !is_lost(name));
-    })?;
-    editor.write()
+    })
 }
 
 /// Asks the guest to release a device, and waits until it has.
@@ -261,8 +215,7 @@ async fn unplug(qmp: &Qmp, device: &str) -> Result<(), MachineError> {
         device: device.to_owned(),
         timeout: timeouts::UNPLUG,
     };
-    qmp.execute_raw("device_del", json!({ "id": device }), timeouts::COMMAND)
-        .await?;
+    qmp.execute("device_del", json!({ "id": device })).await?;
     loop {
         let event = match tokio::time::timeout_at(deadline, events.next()).await {
             Err(_) => return Err(not_released()),
@@ -284,7 +237,7 @@ async fn unplug(qmp: &Qmp, device: &str) -> Result<(), MachineError> {
 /// The devices that have an id.
 async fn present_devices(qmp: &Qmp) -> Result<BTreeSet<String>, MachineError> {
     let answer = qmp
-        .execute_raw("qom-list", json!({ "path": "/machine/peripheral" }), timeouts::COMMAND)
+        .execute("qom-list", json!({ "path": "/machine/peripheral" }))
         .await?;
     let entries = answer.as_array().into_iter().flatten();
     Ok(entries
@@ -294,15 +247,12 @@ async fn present_devices(qmp: &Qmp) -> Result<BTreeSet<String>, MachineError> {
 
 /// Enlarges a disk. The guest sees the new size at once.
 pub async fn resize_disk(
-    context: &MachineContext,
+    qmp: &Qmp,
     editor: &mut RecordEditor,
     name: &ShortName,
     size_mb: u64,
 ) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
-    let Some(disk) = editor.record.spec.disks.iter().find(|disk| disk.name == *name) else {
-        return Err(no_such_device("disk", name));
-    };
+    let disk = editor.disk(name)?;
     if size_mb < disk.size_mb {
         return Err(MachineError::WouldShrink {
             name: name.to_string(),
@@ -310,14 +260,12 @@ pub async fn resize_disk(
         });
     }
     let arguments = json!({ "node-name": drive_node(disk, &editor.record.placed), "size": size_mb * MIB });
-    qmp.execute_raw("block_resize", arguments, timeouts::DISK_COMMAND)
-        .await?;
-    editor.edit(|fields| {
+    qmp.execute_io("block_resize", arguments).await?;
+    editor.commit(|fields| {
         for disk in fields.disks.iter_mut().filter(|disk| disk.name == *name) {
             disk.size_mb = size_mb;
         }
-    })?;
-    editor.write()
+    })
 }
 
 fn check_name_unused(spec: &VmSpec, name: &ShortName) -> Result<(), MachineError> {

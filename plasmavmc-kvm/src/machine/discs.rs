@@ -4,65 +4,49 @@
 use plasmavmc_types::Cdrom;
 use serde_json::json;
 
-use super::context::MachineContext;
-use super::devices::RecordEditor;
+use super::devices::{RecordEditor, no_such_device};
 use super::error::MachineError;
-use super::{MachineAction, timeouts};
 use crate::argv::{ResolvedImage, disk_device_id, disk_node, file_node, medium_nodes};
+use crate::qmp::Qmp;
 
 /// Puts the disc of `cdrom` into the drive of that name, or leaves it empty.
 pub async fn change(
-    context: &MachineContext,
+    qmp: &Qmp,
     editor: &mut RecordEditor,
     cdrom: Cdrom,
     images: Vec<ResolvedImage>,
 ) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
-    if !editor
-        .record
-        .spec
-        .cdroms
-        .iter()
-        .any(|existing| existing.name == cdrom.name)
-    {
-        return Err(MachineError::NoSuchDevice {
-            kind: "CD-ROM drive",
-            name: cdrom.name.to_string(),
-        });
+    let drives = &editor.record.spec.cdroms;
+    if !drives.iter().any(|existing| existing.name == cdrom.name) {
+        return Err(no_such_device("CD-ROM drive", &cdrom.name));
     }
     let drive = disk_device_id(&cdrom.name);
     // A guest that has mounted the disc locks the drive. It only reads the disc, so it loses no data.
     let open = json!({ "id": drive, "force": true });
-    qmp.execute_raw("blockdev-open-tray", open, timeouts::COMMAND).await?;
-    qmp.execute_raw("blockdev-remove-medium", json!({ "id": drive }), timeouts::DISK_COMMAND)
-        .await?;
+    qmp.execute("blockdev-open-tray", open).await?;
+    qmp.execute_io("blockdev-remove-medium", json!({ "id": drive })).await?;
     for node in [disk_node(&cdrom.name), file_node(&cdrom.name)] {
         // QEMU refuses this if the drive was empty, which is fine.
-        let _ = qmp
-            .execute_raw("blockdev-del", json!({ "node-name": node }), timeouts::DISK_COMMAND)
-            .await;
+        let _ = qmp.execute_io("blockdev-del", json!({ "node-name": node })).await;
     }
     record_drive(editor, &Cdrom::empty(cdrom.name.clone()))?;
     if cdrom.image.is_some() {
         editor.record.placed.images.extend(images);
         for node in medium_nodes(&cdrom, &editor.record.placed)? {
-            qmp.execute_raw("blockdev-add", node, timeouts::DISK_COMMAND).await?;
+            qmp.execute_io("blockdev-add", node).await?;
         }
         let disc = json!({ "id": drive, "node-name": disk_node(&cdrom.name) });
-        qmp.execute_raw("blockdev-insert-medium", disc, timeouts::DISK_COMMAND)
-            .await?;
+        qmp.execute_io("blockdev-insert-medium", disc).await?;
         record_drive(editor, &cdrom)?;
     }
-    qmp.execute_raw("blockdev-close-tray", json!({ "id": drive }), timeouts::COMMAND)
-        .await?;
+    qmp.execute("blockdev-close-tray", json!({ "id": drive })).await?;
     Ok(())
 }
 
 fn record_drive(editor: &mut RecordEditor, drive: &Cdrom) -> Result<(), MachineError> {
-    editor.edit(|fields| {
+    editor.commit(|fields| {
         for existing in fields.cdroms.iter_mut().filter(|existing| existing.name == drive.name) {
             existing.clone_from(drive);
         }
-    })?;
-    editor.write()
+    })
 }

@@ -57,7 +57,8 @@ pub(super) async fn execute(
             | MachineCommand::Reset
             | MachineCommand::Migrate(MigrationCommand::ResumeDestination | MigrationCommand::ResumeSource)
     );
-    let done = match command {
+    let may_change_record = matches!(command, MachineCommand::HotplugCommand(_));
+    let result = match command {
         MachineCommand::Cont => nothing(actions::cont(&context, MachineAction::Cont).await),
         MachineCommand::Stop { timeout, .. } => nothing(actions::stop(&context, timeout).await),
         MachineCommand::Reboot { timeout, .. } => nothing(actions::reboot(&context, timeout).await),
@@ -67,14 +68,7 @@ pub(super) async fn execute(
         MachineCommand::Kill if is_off => nothing(actions::quit(&context, MachineAction::Quit).await),
         MachineCommand::Kill => nothing(actions::kill(&context).await),
         MachineCommand::Migrate(step) => migration::execute(&context, &editor.record, step).await,
-        MachineCommand::HotplugCommand(plug) => {
-            let done = nothing(change_devices(&context, &mut editor, *plug).await);
-            return ActionOutcome {
-                result: done,
-                qemu: None,
-                record: Some(Box::new(editor.record)),
-            };
-        }
+        MachineCommand::HotplugCommand(plug) => nothing(change_devices(&context, &mut editor, *plug).await),
         MachineCommand::Freeze
         | MachineCommand::MarkFrozen
         | MachineCommand::SetLeased(_)
@@ -87,11 +81,8 @@ pub(super) async fn execute(
         Some(qmp) if is_multi_step => query_status(qmp, timeouts::COMMAND).await.ok(),
         _ => None,
     };
-    ActionOutcome {
-        result: done,
-        qemu,
-        record: None,
-    }
+    let record = may_change_record.then(|| Box::new(editor.record));
+    ActionOutcome { result, qemu, record }
 }
 
 async fn change_devices(
@@ -105,18 +96,19 @@ async fn change_devices(
         action: MachineAction::Devices,
         reason: super::PhaseError::WaitingForDisk,
     })?;
+    let qmp = || context.qmp(MachineAction::Devices);
     if let HotplugCommand::RemoveDisk { name } | HotplugCommand::ResizeDisk { name, .. } = &plug {
         // An earlier server may have left a merge running.
-        crate::layers::cancel_merge(context.qmp(MachineAction::Devices)?, name).await?;
+        crate::layers::cancel_merge(qmp()?, name).await?;
     }
     match plug {
-        HotplugCommand::AddDisk { disk, images } => limits::add_disk(context, editor, disk, images).await,
-        HotplugCommand::RemoveDisk { name } => devices::remove_disk(context, editor, &name).await,
-        HotplugCommand::AddNic { nic, taps } => devices::add_nic(context, editor, nic, taps).await,
-        HotplugCommand::RemoveNic { name } => devices::remove_nic(context, editor, &name).await,
-        HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(context, editor, &name, size_mb).await,
-        HotplugCommand::ChangeDisc { cdrom, images } => discs::change(context, editor, cdrom, images).await,
-        HotplugCommand::LimitDisk { disk } => limits::limit_disk(context, editor, &disk).await,
+        HotplugCommand::AddDisk { disk, images } => limits::add_disk(qmp()?, editor, disk, images).await,
+        HotplugCommand::RemoveDisk { name } => devices::remove_disk(qmp()?, editor, &name).await,
+        HotplugCommand::AddNic { nic, taps } => devices::add_nic(qmp()?, editor, nic, taps).await,
+        HotplugCommand::RemoveNic { name } => devices::remove_nic(qmp()?, editor, &name).await,
+        HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(qmp()?, editor, &name, size_mb).await,
+        HotplugCommand::ChangeDisc { cdrom, images } => discs::change(qmp()?, editor, cdrom, images).await,
+        HotplugCommand::LimitDisk { disk } => limits::limit_disk(qmp()?, editor, &disk).await,
         HotplugCommand::LimitNic { nic } => limits::record_nic_limit(editor, &nic),
         HotplugCommand::AllowPorts { ports } => limits::record_allowed_ports(editor, ports),
     }

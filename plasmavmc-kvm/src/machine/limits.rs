@@ -8,10 +8,8 @@ use std::num::{NonZeroU32, NonZeroU64};
 use plasmavmc_types::{AllowedPorts, Disk, DiskBus, Nic, VmSpec};
 use serde_json::{Value, json};
 
-use super::context::MachineContext;
-use super::devices::{self, RecordEditor, no_such_device};
+use super::devices::{self, RecordEditor};
 use super::error::MachineError;
-use super::{MachineAction, timeouts};
 use crate::argv::{ResolvedImage, disk_device_id};
 use crate::qmp::Qmp;
 
@@ -27,7 +25,7 @@ pub async fn limit_disks(qmp: &Qmp, spec: &VmSpec) -> Result<(), MachineError> {
 
 /// Adds a disk, and then sets its limits. If only the second step fails, the record says that the disk has none.
 pub async fn add_disk(
-    context: &MachineContext,
+    qmp: &Qmp,
     editor: &mut RecordEditor,
     disk: Disk,
     images: Vec<ResolvedImage>,
@@ -37,56 +35,41 @@ pub async fn add_disk(
         bandwidth_mb: None,
         ..disk.clone()
     };
-    devices::add_disk(context, editor, unlimited, images).await?;
+    devices::add_disk(qmp, editor, unlimited, images).await?;
     match disk.is_throttled() {
-        true => limit_disk(context, editor, &disk).await,
+        true => limit_disk(qmp, editor, &disk).await,
         false => Ok(()),
     }
 }
 
 /// Applies the limits of `desired` to the disk with the same name.
-pub async fn limit_disk(
-    context: &MachineContext,
-    editor: &mut RecordEditor,
-    desired: &Disk,
-) -> Result<(), MachineError> {
-    let qmp = context.qmp(MachineAction::Devices)?;
-    let mut disks = editor.record.spec.disks.iter();
-    let disk = disks.find(|disk| disk.name == desired.name);
-    let current = disk.ok_or_else(|| no_such_device("disk", &desired.name))?;
-    let limited = current.clone().with_limits_of(desired);
+pub async fn limit_disk(qmp: &Qmp, editor: &mut RecordEditor, desired: &Disk) -> Result<(), MachineError> {
+    let limited = editor.disk(&desired.name)?.clone().with_limits_of(desired);
     throttle(qmp, &limited).await?;
-    editor.edit(|fields| {
+    editor.commit(|fields| {
         for disk in fields.disks.iter_mut().filter(|disk| disk.name == limited.name) {
             *disk = limited.clone();
         }
-    })?;
-    editor.write()
+    })
 }
 
 /// Records the limit of a network card, which the host enforces.
 pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), MachineError> {
-    editor.edit(|fields| {
+    editor.commit(|fields| {
         for nic in fields.nics.iter_mut().filter(|nic| nic.name == desired.name) {
             nic.bandwidth_mb = desired.bandwidth_mb;
         }
-    })?;
-    editor.write()
+    })
 }
 
 /// Records the ports at which the VM accepts connections. The host enforces this, too.
 pub fn record_allowed_ports(editor: &mut RecordEditor, ports: Option<AllowedPorts>) -> Result<(), MachineError> {
-    editor.edit(|fields| fields.allowed_ports = ports)?;
-    editor.write()
+    editor.commit(|fields| fields.allowed_ports = ports)
 }
 
 async fn throttle(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
-    qmp.execute_raw(
-        "block_set_io_throttle",
-        throttle_arguments(disk),
-        timeouts::DISK_COMMAND,
-    )
-    .await?;
+    qmp.execute_io("block_set_io_throttle", throttle_arguments(disk))
+        .await?;
     Ok(())
 }
 

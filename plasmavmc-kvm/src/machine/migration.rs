@@ -165,28 +165,22 @@ pub(super) async fn execute(
     Ok(done)
 }
 
-async fn qmp_command(qmp: &Qmp, command: &str, arguments: Value) -> Result<Value, MachineError> {
-    Ok(qmp.execute_raw(command, arguments, timeouts::DISK_COMMAND).await?)
-}
-
 async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<MachineDescription, MachineError> {
     let get = async |path: &str, property: &str| {
-        qmp_command(qmp, "qom-get", json!({ "path": path, "property": property })).await
+        qmp.execute_io("qom-get", json!({ "path": path, "property": property }))
+            .await
     };
     let unexpected = |what: &str| MachineError::Migration(format!("QEMU did not report its {what}"));
     let machine = get("/machine", "type").await?;
     let machine = machine.as_str().and_then(|name| name.strip_suffix("-machine"));
     let mut scsi_ids = BTreeMap::new();
     for disk in record.spec.disks.iter().filter(|disk| disk.bus == DiskBus::VirtioScsi) {
-        let id = get(
-            &format!("/machine/peripheral/{}", disk_device_id(&disk.name)),
-            "scsi-id",
-        )
-        .await?;
+        let device = format!("/machine/peripheral/{}", disk_device_id(&disk.name));
+        let id = get(&device, "scsi-id").await?;
         let id = serde_json::from_value(id).map_err(|_| unexpected("SCSI IDs"))?;
         scsi_ids.insert(disk.name.clone(), id);
     }
-    let processors = qmp_command(qmp, "query-cpus-fast", json!({})).await?;
+    let processors = qmp.execute_io("query-cpus-fast", json!({})).await?;
     let first = processors[0]["qom-path"]
         .as_str()
         .ok_or_else(|| unexpected("processors"))?;
@@ -220,9 +214,11 @@ async fn begin(qmp: &Qmp, command: &str, socket: OwnedFd) -> Result<(), MachineE
     // activation, the destination locks the disks before it owns them.
     let capabilities = ["events", "return-path", "late-block-activate", "auto-converge"];
     let capabilities = capabilities.map(|capability| json!({ "capability": capability, "state": true }));
-    qmp_command(qmp, "migrate-set-capabilities", json!({ "capabilities": capabilities })).await?;
+    qmp.execute_io("migrate-set-capabilities", json!({ "capabilities": capabilities }))
+        .await?;
     qmp.getfd(SOCKET, socket, timeouts::COMMAND).await?;
-    qmp_command(qmp, command, json!({ "uri": format!("fd:{SOCKET}") })).await?;
+    qmp.execute_io(command, json!({ "uri": format!("fd:{SOCKET}") }))
+        .await?;
     Ok(())
 }
 
@@ -233,7 +229,7 @@ async fn send(qmp: &Qmp, outgoing: OutgoingMigration) -> Result<(), MachineError
         "cpu-throttle-initial": 30,
         "cpu-throttle-increment": 20,
     });
-    qmp_command(qmp, "migrate-set-parameters", parameters).await?;
+    qmp.execute_io("migrate-set-parameters", parameters).await?;
     let events = qmp.events();
     begin(qmp, "migrate", outgoing.socket).await?;
     monitor_progress(qmp, events, &outgoing.progress).await
@@ -251,7 +247,7 @@ async fn monitor_progress(
         if timeout(POLL_INTERVAL, wait_for_completion(&mut events)).await == Ok(true) {
             return Ok(());
         }
-        let answer = qmp.execute_raw("query-migrate", json!({}), timeouts::COMMAND).await?;
+        let answer = qmp.execute("query-migrate", json!({})).await?;
         match answer["status"].as_str() {
             Some("completed") => return Ok(()),
             Some("failed" | "cancelled") => {
@@ -263,10 +259,8 @@ async fn monitor_progress(
             }
             _ => {}
         }
-        let (now, bytes) = (
-            MigrationStats::read(&answer),
-            answer["ram"]["transferred"].as_u64().unwrap_or(0),
-        );
+        let now = MigrationStats::read(&answer);
+        let bytes = answer["ram"]["transferred"].as_u64().unwrap_or(0);
         progress.send_replace(now);
         if bytes != sent_bytes {
             (advanced, sent_bytes) = (Instant::now(), bytes);
@@ -284,7 +278,8 @@ async fn monitor_progress(
             ));
         };
         if next != std::mem::replace(&mut limit, next) {
-            qmp_command(qmp, "migrate-set-parameters", json!({ "downtime-limit": limit.ms })).await?;
+            qmp.execute_io("migrate-set-parameters", json!({ "downtime-limit": limit.ms }))
+                .await?;
         }
     }
 }

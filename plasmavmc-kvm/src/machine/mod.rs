@@ -102,14 +102,7 @@ pub struct DiskIoError {
 
 impl DiskIoError {
     fn from_event(event: &QmpEvent) -> Self {
-        let text = |key: &str| {
-            event
-                .data
-                .get(key)
-                .and_then(Value::as_str)
-                .unwrap_or_default()
-                .to_owned()
-        };
+        let text = |key: &str| event.data[key].as_str().unwrap_or_default().to_owned();
         let node = text("node-name");
         Self {
             device: if node.is_empty() { text("device") } else { node },
@@ -122,11 +115,8 @@ impl DiskIoError {
 /// The timeouts and intervals of the parts of an action.
 mod timeouts {
     use super::Duration;
+    pub(crate) use crate::qmp::{COMMAND_TIMEOUT as COMMAND, DISK_COMMAND_TIMEOUT as DISK_COMMAND};
 
-    /// For a command that QEMU answers from memory.
-    pub const COMMAND: Duration = Duration::from_secs(5);
-    /// For a command that may have to wait for a disk.
-    pub const DISK_COMMAND: Duration = Duration::from_secs(30);
     /// From the start of the process to QMP's greeting, on a busy host.
     pub const GREETING: Duration = Duration::from_secs(20);
     /// The same for a QEMU that keeps making progress.

@@ -99,7 +99,7 @@ impl Machine {
         }
         let events = qmp.events();
         // If this fails, the guest is not paused, or `resume` sees why.
-        let stopped = qmp.execute_raw("stop", json!({}), timeouts::DISK_COMMAND).await;
+        let stopped = qmp.execute_io("stop", json!({})).await;
         let halted = HaltedGuest {
             machine: self.clone(),
             qmp: qmp.clone(),
@@ -126,7 +126,7 @@ impl HaltedGuest {
         // thaw.
         if self.paused_by_us && !self.machine.state.borrow().frozen {
             if is_paused {
-                self.qmp.execute_raw("cont", json!({}), timeouts::COMMAND).await?;
+                self.qmp.execute("cont", json!({})).await?;
             }
             let _ = std::fs::remove_file(self.machine.channels.directory.join(file::HALTED));
         }

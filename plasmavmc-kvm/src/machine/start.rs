@@ -20,8 +20,8 @@ use super::devices::{RecordEditor, prune_missing};
 use super::error::MachineError;
 use super::events::is_agent_port_open;
 use super::limits::limit_disks;
-use super::task::{MachineTask, MonitorState};
-use super::{DiskIoError, Hypervisor, Machine, MachineState, QemuPhase, timeouts};
+use super::task::MachineTask;
+use super::{DiskIoError, Hypervisor, Machine, timeouts};
 use crate::argv::{QemuCapabilities, VmResources, command_line};
 use crate::channel::SocketOwner;
 use crate::guard_client::ProcessHandle;
@@ -114,38 +114,24 @@ async fn prepare_and_spawn(
     plan: StartPlan,
     tpm: Option<&Tpm>,
 ) -> Result<(StartRecord, GuestChannels, ChildInfo), MachineError> {
-    let StartPlan {
-        id,
-        attempt,
-        spec,
-        capabilities,
-        mut resources,
-        taps,
-        seed,
-        tpm: _,
-        lease,
-    } = plan;
-    let descriptors = number_descriptors(lock, &taps, tpm, &mut resources);
-    if let Some(seed) = seed {
+    let StartPlan { id, attempt, spec, .. } = plan;
+    let mut resources = plan.resources;
+    let descriptors = number_descriptors(lock, &plan.taps, tpm, &mut resources);
+    if let Some(seed) = plan.seed {
         let owner = host.run_as.as_ref().map(|owner| (owner.uid, owner.gid));
         directory.write_seed(&seed.image, owner)?;
         resources.seed = Some(seed.serial);
     }
-    let line = command_line(&spec, id, &capabilities, &resources)?;
-    let owner = host.run_as.as_ref();
-    let socket_owner = owner.map(|owner| SocketOwner {
-        uid: owner.uid,
-        gid: owner.gid,
-    });
-    if let Some(owner) = owner {
+    let line = command_line(&spec, id, &plan.capabilities, &resources)?;
+    if let Some(owner) = &host.run_as {
         directory.chown(owner.uid, owner.gid)?;
     }
-    let channels = GuestChannels::listen(directory, spec.name.as_str(), socket_owner)?;
+    let channels = GuestChannels::listen(directory, spec.name.as_str(), socket_owner(host))?;
     let record = StartRecord {
         id,
         attempt,
         spec,
-        host: capabilities,
+        host: plan.capabilities,
         placed: resources,
         slots: line.slots,
     };
@@ -161,8 +147,8 @@ async fn prepare_and_spawn(
     order.open_files = Some(OPEN_FILES);
     order.oom_score_adj = OOM_SCORE;
     // A VM that may be started elsewhere must not run without a guard.
-    order.death_signal = lease.is_some().then_some(DeathSignal::Stop);
-    order.lease = lease;
+    order.death_signal = plan.lease.is_some().then_some(DeathSignal::Stop);
+    order.lease = plan.lease;
     order.cgroup = host.cgroup.as_ref().map(|parent| Cgroup {
         directory: parent.join(format!("vm-{id}")).to_string_lossy().into_owned(),
         cpu_weight: None,
@@ -193,6 +179,13 @@ fn number_descriptors<'a>(
     descriptors
 }
 
+fn socket_owner(host: &Hypervisor) -> Option<SocketOwner> {
+    host.run_as.as_ref().map(|owner| SocketOwner {
+        uid: owner.uid,
+        gid: owner.gid,
+    })
+}
+
 /// Waits for the monitor of a process that has just been started.
 async fn connect_first(
     host: &Arc<Hypervisor>,
@@ -217,15 +210,9 @@ async fn connect_first(
     let failure = match connected {
         Some(Ok(reached)) => match limit_disks(&reached.connection.qmp, &record.spec).await {
             Ok(()) => {
-                return Ok(spawn_task(
-                    host,
-                    directory,
-                    record,
-                    channels,
-                    supervised,
-                    process,
-                    Some(reached),
-                ));
+                let machine =
+                    MachineTask::spawn(host, directory, record, channels, &supervised, process, Some(reached));
+                return Ok(machine);
             }
             Err(error) => error,
         },
@@ -353,33 +340,16 @@ pub async fn reattach(
     record: StartRecord,
     supervised: ChildInfo,
 ) -> Result<Machine, MachineError> {
-    let owner = host.run_as.as_ref().map(|owner| SocketOwner {
-        uid: owner.uid,
-        gid: owner.gid,
-    });
     let directory = Arc::new(directory);
     // This comes first, because QEMU connects to these channels by itself within a second.
-    let channels = GuestChannels::reattach(&directory, record.spec.name.as_str(), owner)?;
+    let channels = GuestChannels::reattach(&directory, record.spec.name.as_str(), socket_owner(host))?;
     let process = host.guard_client.watch(&supervised).await?;
     let path = directory.path().join(file::QMP_SOCKET);
     let is_held = supervised.lease.is_some_and(|lease| lease.frozen);
-    let reached = match connect_unless_stopped(is_held, &path).await {
-        None => None,
-        Some(Ok(reached))
-            if reached
-                .connection
-                .qmp
-                .peer_pid()
-                .is_some_and(|pid| pid != supervised.pid) =>
-        {
-            tracing::warn!(vm = %supervised.key.vm, pid = supervised.pid, "the QEMU monitor socket belongs to another process");
-            None
-        }
-        Some(Ok(reached)) => Some(reached),
-        Some(Err(error)) => {
-            tracing::warn!(vm = %supervised.key.vm, pid = supervised.pid, %error, "the QEMU monitor is not responding");
-            None
-        }
+    // A process that the guard has stopped does not respond, so there is no point in waiting for it.
+    let reached = match is_held {
+        true => None,
+        false => connect_adopted(&path, &supervised).await,
     };
     let mut editor = RecordEditor {
         directory: Arc::clone(&directory),
@@ -397,69 +367,23 @@ pub async fn reattach(
         tracing::warn!(vm = %supervised.key.vm, %error, "failed to apply disk limits");
     }
     let record = editor.record;
-    Ok(spawn_task(
-        host, directory, record, channels, supervised, process, reached,
-    ))
+    let machine = MachineTask::spawn(host, directory, record, channels, &supervised, process, reached);
+    Ok(machine)
 }
 
-/// A process that the guard has stopped does not respond, so there is no point in waiting for it.
-async fn connect_unless_stopped(
-    is_stopped: bool,
-    path: &std::path::Path,
-) -> Option<Result<ConnectedMonitor, ConnectError>> {
-    match is_stopped {
-        true => None,
-        false => Some(connect_monitor(path, timeouts::COMMAND).await),
-    }
-}
-
-fn spawn_task(
-    host: &Arc<Hypervisor>,
-    directory: Arc<RuntimeDirectory>,
-    record: StartRecord,
-    channels: GuestChannels,
-    supervised: ChildInfo,
-    process: ProcessHandle,
-    reached: Option<ConnectedMonitor>,
-) -> Machine {
-    let mut state = MachineState {
-        phase: QemuPhase::Unreachable,
-        qemu: QemuRunState::PreLaunch,
-        pid: supervised.pid,
-        leased: supervised.lease.is_some(),
-        frozen: supervised.lease.is_some_and(|lease| lease.frozen) || directory.is_marked_frozen(),
-        resets: 0,
-        agent_port_open: false,
-        disk_error: None,
-        action: None,
-        log_tail: String::new(),
-        spec: Arc::new(record.spec.clone()),
-    };
-    let monitor = match reached {
-        None => MonitorState::Lost,
-        Some(ConnectedMonitor {
-            connection,
-            qemu,
-            disk_error,
-            agent_port_open,
-        }) => {
-            state.disk_error = disk_error;
-            state.agent_port_open = agent_port_open;
-            state.phase = super::phase::next_phase(state.phase, &super::phase::PhaseEvent::Reported(qemu.clone()));
-            state.qemu = qemu;
-            MonitorState::Connected(connection)
+async fn connect_adopted(path: &std::path::Path, supervised: &ChildInfo) -> Option<ConnectedMonitor> {
+    let is_foreign = |pid| pid != supervised.pid;
+    match connect_monitor(path, timeouts::COMMAND).await {
+        Ok(reached) if reached.connection.qmp.peer_pid().is_some_and(is_foreign) => {
+            tracing::warn!(vm = %supervised.key.vm, pid = supervised.pid, "the QEMU monitor socket belongs to another process");
+            None
         }
-    };
-    MachineTask::spawn(
-        Arc::clone(host),
-        directory,
-        record,
-        Arc::new(channels),
-        supervised.key,
-        process,
-        monitor,
-        state,
-    )
+        Ok(reached) => Some(reached),
+        Err(error) => {
+            tracing::warn!(vm = %supervised.key.vm, pid = supervised.pid, %error, "the QEMU monitor is not responding");
+            None
+        }
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use plasmavmc_guard::wire::ChildKey;
+use plasmavmc_guard::wire::{ChildInfo, ChildKey};
 use plasmavmc_types::QemuRunState;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -38,7 +38,6 @@ pub(super) struct MachineTask {
     pub(super) monitor: MonitorState,
     pub(super) channels: Arc<GuestChannels>,
     pub(super) state: watch::Sender<MachineState>,
-    state_receiver: watch::Receiver<MachineState>,
     requests: mpsc::Receiver<MachineRequest>,
     in_progress: Option<ActionInProgress>,
     /// A running status query. It is repeated if an event arrives meanwhile.
@@ -63,34 +62,42 @@ enum TaskWakeup {
 }
 
 impl MachineTask {
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "all that a machine consists of, handed over once"
-    )]
     pub fn spawn(
-        host: Arc<Hypervisor>,
+        host: &Arc<Hypervisor>,
         directory: Arc<RuntimeDirectory>,
         record: StartRecord,
-        channels: Arc<GuestChannels>,
-        key: ChildKey,
+        channels: GuestChannels,
+        supervised: &ChildInfo,
         process: ProcessHandle,
-        monitor: MonitorState,
-        state: MachineState,
+        reached: Option<ConnectedMonitor>,
     ) -> Machine {
+        let key = supervised.key;
+        let channels = Arc::new(channels);
         let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
-        let (state, state_receiver) = watch::channel(state);
+        let state = watch::Sender::new(MachineState {
+            phase: QemuPhase::Unreachable,
+            qemu: QemuRunState::PreLaunch,
+            pid: supervised.pid,
+            leased: supervised.lease.is_some(),
+            frozen: supervised.lease.is_some_and(|lease| lease.frozen) || directory.is_marked_frozen(),
+            resets: 0,
+            agent_port_open: false,
+            disk_error: None,
+            action: None,
+            log_tail: String::new(),
+            spec: Arc::new(record.spec.clone()),
+        });
         let mut heartbeat = tokio::time::interval(timeouts::HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let task = Self {
-            host,
+        let mut task = Self {
+            host: Arc::clone(host),
             directory,
             record,
             key,
             process: Arc::new(process),
-            monitor,
+            monitor: MonitorState::Lost,
             channels: Arc::clone(&channels),
             state,
-            state_receiver: state_receiver.clone(),
             requests: taken,
             in_progress: None,
             status_query: None,
@@ -99,11 +106,15 @@ impl MachineTask {
             thaw: None,
             heartbeat,
         };
+        if let Some(reached) = reached {
+            task.attach_monitor(reached);
+        }
+        let state = task.state.subscribe();
         tokio::spawn(task.run());
         Machine {
             key,
             requests,
-            state: state_receiver,
+            state,
             channels,
             policy: None,
         }
@@ -115,15 +126,11 @@ impl MachineTask {
             match self.next_wakeup().await {
                 TaskWakeup::ProcessEnded => return self.handle_exit().await,
                 TaskWakeup::Request(None) => return,
-                TaskWakeup::Request(Some(MachineRequest {
-                    command: MachineCommand::Close,
-                    reply_to,
-                })) => {
-                    self.close().await;
-                    let _ = reply_to.send(Ok(ActionOutput::default()));
-                    return;
-                }
                 TaskWakeup::Request(Some(MachineRequest { command, reply_to })) => match command {
+                    MachineCommand::Close => {
+                        self.close().await;
+                        return reply(Some(reply_to), Ok(ActionOutput::default()));
+                    }
                     MachineCommand::Freeze => self.freeze(reply_to),
                     MachineCommand::MarkFrozen => self.mark_frozen(reply_to),
                     MachineCommand::SetLeased(is_leased) => self.set_leased(is_leased, reply_to),
@@ -140,19 +147,9 @@ impl MachineTask {
                 TaskWakeup::Event(Err(EventsError::Closed)) => self.handle_monitor_loss("connection closed"),
                 TaskWakeup::Status(Ok(state)) => self.handle_status(state),
                 TaskWakeup::Status(Err(error)) => self.handle_monitor_loss(&error.to_string()),
-                TaskWakeup::Reconnected(Ok(ConnectedMonitor {
-                    connection,
-                    qemu,
-                    disk_error,
-                    agent_port_open,
-                })) => {
+                TaskWakeup::Reconnected(Ok(reached)) => {
                     tracing::info!(vm = %self.key.vm, "QEMU is responding again");
-                    self.monitor = MonitorState::Connected(connection);
-                    self.state.send_modify(|state| {
-                        state.disk_error = disk_error;
-                        state.agent_port_open = agent_port_open;
-                    });
-                    self.set_run_state(qemu);
+                    self.attach_monitor(reached);
                     self.continue_thaw();
                 }
                 TaskWakeup::Thawed(result) => self.finish_thaw(result),
@@ -170,39 +167,28 @@ impl MachineTask {
     }
 
     async fn next_wakeup(&mut self) -> TaskWakeup {
-        let Self {
-            process,
-            requests,
-            in_progress,
-            monitor,
-            status_query,
-            reconnect,
-            thaw,
-            heartbeat,
-            ..
-        } = self;
         let action = async {
-            match in_progress {
+            match &mut self.in_progress {
                 Some(in_progress) => in_progress.future.as_mut().await,
                 None => std::future::pending().await,
             }
         };
         let event = async {
-            match monitor {
+            match &mut self.monitor {
                 MonitorState::Connected(connection) => connection.events.next().await,
                 MonitorState::Lost => std::future::pending().await,
             }
         };
         let woken = tokio::select! {
             biased;
-            () = process.wait_for_exit() => TaskWakeup::ProcessEnded,
+            () = self.process.wait_for_exit() => TaskWakeup::ProcessEnded,
             outcome = action => TaskWakeup::Action(outcome),
             event = event => TaskWakeup::Event(event),
-            order = requests.recv() => TaskWakeup::Request(order),
-            answer = poll(status_query) => TaskWakeup::Status(answer),
-            reached = poll(reconnect) => TaskWakeup::Reconnected(reached),
-            thawed = poll_thaw(thaw) => TaskWakeup::Thawed(thawed),
-            _ = heartbeat.tick() => TaskWakeup::Heartbeat,
+            order = self.requests.recv() => TaskWakeup::Request(order),
+            answer = poll(&mut self.status_query) => TaskWakeup::Status(answer),
+            reached = poll(&mut self.reconnect) => TaskWakeup::Reconnected(reached),
+            thawed = poll_thaw(&mut self.thaw) => TaskWakeup::Thawed(thawed),
+            _ = self.heartbeat.tick() => TaskWakeup::Heartbeat,
         };
         match &woken {
             TaskWakeup::Status(_) => self.status_query = None,
@@ -210,6 +196,15 @@ impl MachineTask {
             _ => {}
         }
         woken
+    }
+
+    fn attach_monitor(&mut self, reached: ConnectedMonitor) {
+        self.monitor = MonitorState::Connected(reached.connection);
+        self.state.send_modify(|state| {
+            state.disk_error = reached.disk_error;
+            state.agent_port_open = reached.agent_port_open;
+        });
+        self.set_run_state(reached.qemu);
     }
 
     fn apply_event(&self, signal: &PhaseEvent) {
@@ -280,21 +275,13 @@ impl MachineTask {
     fn handle_request(&mut self, MachineRequest { command, reply_to }: MachineRequest) {
         let Some(action) = command.action() else { return };
         let phase = self.state.borrow().phase;
-        let refused = match admit(phase, action) {
-            Err(reason) => Some(MachineError::InvalidState { action, reason }),
-            Ok(()) => match &self.in_progress {
-                Some(other) if action != MachineAction::Kill || other.action == MachineAction::Kill => {
-                    Some(MachineError::Busy {
-                        action,
-                        other: other.action,
-                    })
-                }
-                _ => None,
-            },
-        };
-        if let Some(error) = refused {
-            let _ = reply_to.send(Err(error));
-            return;
+        if let Err(reason) = admit(phase, action) {
+            return reply(Some(reply_to), Err(MachineError::InvalidState { action, reason }));
+        }
+        if let Some(ActionInProgress { action: other, .. }) = self.in_progress
+            && (action != MachineAction::Kill || other == MachineAction::Kill)
+        {
+            return reply(Some(reply_to), Err(MachineError::Busy { action, other }));
         }
         if let Some(aborted) = self.in_progress.take() {
             let error = MachineError::Aborted { action: aborted.action };
@@ -318,7 +305,7 @@ impl MachineTask {
             },
             channels: Arc::clone(&self.channels),
             policy: command.policy().unwrap_or(self.record.spec.agent),
-            state: self.state_receiver.clone(),
+            state: self.state.subscribe(),
         };
         let editor = RecordEditor {
             directory: Arc::clone(&self.directory),

@@ -106,13 +106,8 @@ impl QgaClient {
 
     /// Executes any command. `arguments` is an object, or null for none.
     pub async fn execute_raw(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QgaError> {
-        self.request(
-            command,
-            arguments,
-            ExpectedReply::Response(ResponseLimit::for_command(command)),
-            timeout,
-        )
-        .await
+        let expect = ExpectedReply::Response(ResponseLimit::for_command(command));
+        self.request(command, arguments, expect, timeout).await
     }
 
     pub(super) async fn request(

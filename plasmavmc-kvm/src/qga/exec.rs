@@ -165,28 +165,17 @@ impl QgaClient {
             (Some(code), None) => ExecExit::Exited(code),
             (None, None) => ExecExit::Unknown,
         };
-        let captured = |text: &str, truncated| self.decode_output(COMMAND, text, truncated, output_limit_bytes);
+        let captured = |text: &str, was_truncated: bool| -> Result<CapturedOutput, QgaError> {
+            let mut bytes = self.decode_base64(COMMAND, text)?;
+            let truncated = was_truncated || bytes.len() > output_limit_bytes;
+            bytes.truncate(output_limit_bytes);
+            Ok(CapturedOutput { bytes, truncated })
+        };
         Ok(Some(ExecOutcome {
             end,
             stdout: captured(&status.out_data, status.out_truncated)?,
             stderr: captured(&status.err_data, status.err_truncated)?,
         }))
-    }
-
-    fn decode_output(
-        &self,
-        command: &str,
-        text: &str,
-        truncated: bool,
-        limit_bytes: usize,
-    ) -> Result<CapturedOutput, QgaError> {
-        let mut bytes = self.decode_base64(command, text)?;
-        let is_longer = bytes.len() > limit_bytes;
-        bytes.truncate(limit_bytes);
-        Ok(CapturedOutput {
-            bytes,
-            truncated: truncated || is_longer,
-        })
     }
 
     pub(super) fn decode_base64(&self, command: &str, text: &str) -> Result<Vec<u8>, QgaError> {

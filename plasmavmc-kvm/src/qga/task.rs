@@ -104,25 +104,17 @@ impl QgaTask {
             if request.is_abandoned() {
                 continue;
             }
-            let QgaRequest {
-                name,
-                arguments,
-                expect,
-                timeout,
-                deadline,
-                reply_to,
-            } = request;
-            self.current = name;
+            self.current.clone_from(&request.name);
             self.activity
                 .send_modify(|activity| activity.waiting = self.pending.len());
             let result = tokio::select! {
                 _ = &mut released => {
                     // It is not known here how far the command got.
                     let (vm, command) = (self.vm.clone(), self.current.clone());
-                    reply(reply_to, Err(QgaError::Interrupted { vm, command }));
+                    reply(request.reply_to, Err(QgaError::Interrupted { vm, command }));
                     break;
                 }
-                result = self.execute(&arguments, expect, deadline, timeout) => result,
+                result = self.execute(&request) => result,
             };
             self.parser.cancel();
             self.activity.send_modify(|activity| {
@@ -131,28 +123,23 @@ impl QgaTask {
                     activity.last_response = Some(Instant::now());
                 }
             });
-            reply(reply_to, result);
+            reply(request.reply_to, result);
         }
         self.channel.close().await;
         // The callers that still wait see that the queue is closed, and return an error.
     }
 
-    async fn execute(
-        &mut self,
-        arguments: &Value,
-        expect: ExpectedReply,
-        deadline: Instant,
-        timeout: Duration,
-    ) -> Result<Value, QgaError> {
-        self.sync(deadline).await?;
+    async fn execute(&mut self, request: &QgaRequest) -> Result<Value, QgaError> {
+        self.sync(request.deadline).await?;
         self.activity
             .send_modify(|activity| activity.command.clone_from(&self.current));
-        let mut frame = encode_command(&self.current, arguments);
-        match expect {
+        let mut frame = encode_command(&self.current, &request.arguments);
+        match request.expect {
             ExpectedReply::Response(limit) => self.parser.expect_response(limit),
             ExpectedReply::NothingUnlessRefused => frame.extend(self.parser.confirm(new_sync_id())),
         }
-        let response = self.exchange(frame, deadline).await;
+        let response = self.exchange(frame, request.deadline).await;
+        let after = request.timeout;
         let vm = self.vm.clone();
         let command = self.current.clone();
         match response {
@@ -165,13 +152,9 @@ impl QgaTask {
             Ok(AgentReply::TooLong) => Err(QgaError::ResponseTooLong { vm, command }),
             Err((ExchangeError::Closed, SendStarted::No)) => Err(QgaError::Closed { vm }),
             // The agent responded a moment ago, and has now stopped reading.
-            Err((ExchangeError::TimedOut, SendStarted::No)) => Err(QgaError::Unresponsive { vm, after: timeout }),
+            Err((ExchangeError::TimedOut, SendStarted::No)) => Err(QgaError::Unresponsive { vm, after }),
             Err((ExchangeError::Disconnected, SendStarted::No)) => Err(QgaError::NotConnected { vm }),
-            Err((ExchangeError::TimedOut, SendStarted::Yes)) => Err(QgaError::TimedOut {
-                vm,
-                command,
-                after: timeout,
-            }),
+            Err((ExchangeError::TimedOut, SendStarted::Yes)) => Err(QgaError::TimedOut { vm, command, after }),
             Err((ExchangeError::Disconnected | ExchangeError::Closed, SendStarted::Yes)) => {
                 Err(QgaError::Interrupted { vm, command })
             }

@@ -119,11 +119,7 @@ async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<(), ConnectEr
     let mut lines = LineBuffer::new(MAX_GREETING_BYTES);
     let mut buffer = [0; 4096];
     loop {
-        let read = match stream.readable().await {
-            Ok(()) => stream.try_read(&mut buffer),
-            Err(error) => Err(error),
-        };
-        match read {
+        match stream.readable().await.and_then(|()| stream.try_read(&mut buffer)) {
             Ok(0) => return Err(ConnectError::Eof { path: path() }),
             Ok(count) => lines.push(&buffer[..count]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -134,20 +130,10 @@ async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<(), ConnectEr
         }
         let line = match lines.next_line() {
             Ok(None) => continue,
-            Ok(Some(line)) => line,
-            Err(too_long) => {
-                return Err(ConnectError::NotQmp {
-                    path: path(),
-                    line: too_long.to_string(),
-                });
-            }
+            Ok(Some(line)) if QmpMessage::from_line(line) == QmpMessage::Greeting => return Ok(()),
+            Ok(Some(line)) => excerpt(line),
+            Err(too_long) => too_long.to_string(),
         };
-        return match QmpMessage::from_line(line) {
-            QmpMessage::Greeting => Ok(()),
-            _ => Err(ConnectError::NotQmp {
-                path: path(),
-                line: excerpt(line),
-            }),
-        };
+        return Err(ConnectError::NotQmp { path: path(), line });
     }
 }

@@ -43,9 +43,7 @@ impl QmpEvents {
 
     /// The next event. Cancel-safe.
     pub async fn next(&mut self) -> Result<QmpEvent, EventsError> {
-        let Some(receiver) = &mut self.receiver else {
-            return Err(EventsError::Closed);
-        };
+        let receiver = self.receiver.as_mut().ok_or(EventsError::Closed)?;
         receiver.recv().await.map_err(|error| match error {
             broadcast::error::RecvError::Lagged(missed) => EventsError::Lagged { missed },
             broadcast::error::RecvError::Closed => EventsError::Closed,

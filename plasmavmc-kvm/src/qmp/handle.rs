@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
-use super::MAX_COMMAND_BYTES;
 use super::error::{CloseReason, QmpError};
 use super::event::{QmpEvent, QmpEvents};
-use super::task::{QmpCommand, QmpRequest};
+use super::session::SessionRequest;
+use super::task::{QmpCaller, QmpRequest};
+use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, MAX_COMMAND_BYTES};
 
 /// A connection to QEMU's monitor. Clones share the connection; it ends when the last one is dropped.
 #[derive(Debug, Clone)]
@@ -33,6 +34,16 @@ impl Qmp {
     /// has not been sent yet.
     pub async fn execute_raw(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
         self.send(command, arguments, None, false, timeout).await
+    }
+
+    /// Executes a command that QEMU answers from memory.
+    pub(crate) async fn execute(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
+        self.execute_raw(command, arguments, COMMAND_TIMEOUT).await
+    }
+
+    /// Executes a command that may have to wait for a disk.
+    pub(crate) async fn execute_io(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
+        self.execute_raw(command, arguments, DISK_COMMAND_TIMEOUT).await
     }
 
     /// Executes an out-of-band command, on a connection of [`connect_oob`](super::connect_oob).
@@ -85,14 +96,18 @@ impl Qmp {
         let timeout = whole_milliseconds(timeout);
         let deadline = Instant::now() + timeout;
         let (reply_to, answered) = oneshot::channel();
-        let request = QmpRequest::Execute(QmpCommand {
+        let token = QmpCaller {
+            name: command.to_owned(),
+            timeout,
+            reply_to,
+        };
+        let request = QmpRequest::Execute(SessionRequest {
             name: command.to_owned(),
             arguments,
             fd,
             is_oob,
-            timeout,
             deadline,
-            reply_to,
+            token,
         });
         match tokio::time::timeout_at(deadline.into(), self.requests.send(request)).await {
             Err(_) => Err(QmpError::NotSent {

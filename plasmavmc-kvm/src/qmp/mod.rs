@@ -36,6 +36,8 @@ mod refusal;
 mod session;
 mod task;
 
+use std::time::Duration;
+
 pub use connect::{ConnectError, QmpConnection, connect, connect_oob};
 pub use error::{CloseReason, QmpError};
 pub use event::{EventsError, QmpEvent, QmpEvents};
@@ -47,3 +49,7 @@ pub use refusal::ErrorReply;
 pub const MAX_LINE_BYTES: usize = 32 * 1024 * 1024;
 /// The maximum size of a command.
 pub const MAX_COMMAND_BYTES: usize = 16 * 1024 * 1024;
+/// For a command that QEMU answers from memory.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a command that may have to wait for a disk, or for a replica that still answers.
+pub(crate) const DISK_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

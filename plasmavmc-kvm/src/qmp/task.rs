@@ -5,7 +5,7 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,41 +26,28 @@ const MAX_CONSECUTIVE_READS: usize = 16;
 
 /// Requests from the handles to the task.
 pub(super) enum QmpRequest {
-    Execute(QmpCommand),
+    Execute(SessionRequest<QmpCaller>),
     Close,
 }
 
-/// A command, and the caller that waits for it.
-pub(super) struct QmpCommand {
+/// The caller that waits for a command.
+pub(super) struct QmpCaller {
     pub name: String,
-    pub arguments: Value,
-    pub fd: Option<OwnedFd>,
-    pub is_oob: bool,
     pub timeout: Duration,
-    pub deadline: Instant,
     pub reply_to: oneshot::Sender<Result<Value, QmpError>>,
-}
-
-struct QmpCaller {
-    name: String,
-    timeout: Duration,
-    reply_to: oneshot::Sender<Result<Value, QmpError>>,
 }
 
 impl QmpCaller {
     fn reply(self, outcome: QmpOutcome) {
-        let Self {
-            name: command,
-            timeout: after,
-            reply_to,
-        } = self;
+        let command = self.name;
+        let after = self.timeout;
         let result = match outcome {
             QmpOutcome::Answered(result) => result.map_err(|refusal| QmpError::Refused { command, refusal }),
             QmpOutcome::NotSent => Err(QmpError::NotSent { command, after }),
             QmpOutcome::TimedOut => Err(QmpError::TimedOut { command, after }),
         };
         // The caller may have stopped waiting.
-        let _ = reply_to.send(result);
+        let _ = self.reply_to.send(result);
     }
 }
 
@@ -91,9 +78,9 @@ impl QmpTask {
             let _ = caller.reply_to.send(Err(error));
         }
         while let Some(request) = self.requests.recv().await {
-            if let QmpRequest::Execute(QmpCommand { name, reply_to, .. }) = request {
+            if let QmpRequest::Execute(SessionRequest { name, token, .. }) = request {
                 let reason = Arc::clone(&reason);
-                let _ = reply_to.send(Err(QmpError::Closed { command: name, reason }));
+                let _ = token.reply_to.send(Err(QmpError::Closed { command: name, reason }));
             }
         }
     }
@@ -109,7 +96,9 @@ impl QmpTask {
             let deadline = session.next_deadline();
             tokio::select! {
                 request = self.requests.recv() => match request {
-                    Some(QmpRequest::Execute(command)) => submit(session, command),
+                    Some(QmpRequest::Execute(command)) if session.has_space() => session.submit(command),
+                    // The queue is full because QEMU does not accept commands: this command is not sent.
+                    Some(QmpRequest::Execute(command)) => command.token.reply(QmpOutcome::NotSent),
                     Some(QmpRequest::Close) | None => return CloseReason::Released,
                 },
                 ready = self.stream.ready(interest) => {
@@ -185,26 +174,6 @@ impl QmpTask {
             }
         }
     }
-}
-
-fn submit(session: &mut QmpSession<QmpCaller>, command: QmpCommand) {
-    let token = QmpCaller {
-        name: command.name.clone(),
-        timeout: command.timeout,
-        reply_to: command.reply_to,
-    };
-    if !session.has_space() {
-        // The queue is full because QEMU does not accept commands: this command is not sent.
-        return token.reply(QmpOutcome::NotSent);
-    }
-    session.submit(SessionRequest {
-        token,
-        name: command.name,
-        arguments: command.arguments,
-        fd: command.fd,
-        is_oob: command.is_oob,
-        deadline: command.deadline,
-    });
 }
 
 /// Writes the bytes, and passes the descriptor with the first one.

@@ -29,8 +29,8 @@ mod replica;
 mod sync;
 mod watch;
 
+use crate::qmp::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use futures::FutureExt;
 use plasmavmc_types::{Disk, ShortName, VmSpec};
@@ -44,11 +44,6 @@ use graph::BlockGraph;
 
 pub use key::ReplicaKey;
 pub use replica::{ReplicaEndpoint, ReplicaName};
-
-/// For a command that QEMU answers from memory.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a command that may have to wait for a disk, or for a replica that still answers.
-const DISK_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {

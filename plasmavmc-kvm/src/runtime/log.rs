@@ -40,9 +40,7 @@ impl RuntimeDirectory {
         }
         trim_front(&log, found.len() - KEPT_BYTES)
     }
-}
 
-impl RuntimeDirectory {
     /// The end of a log; empty if there is no log.
     pub fn log_tail(&self, name: &str, bytes: usize) -> io::Result<Vec<u8>> {
         let log = match self.open_file(name, OFlags::RDONLY) {

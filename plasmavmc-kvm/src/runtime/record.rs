@@ -27,27 +27,22 @@ pub struct StartRecord {
     pub slots: PciSlots,
 }
 
-#[derive(Serialize)]
-struct StartRecordFileRef<'a> {
-    format: u32,
-    machine: &'a StartRecord,
-}
-
 #[derive(Deserialize)]
 struct RecordHeader {
     format: u32,
 }
 
-#[derive(Deserialize)]
-struct StartRecordFile {
-    machine: StartRecord,
+#[derive(Serialize, Deserialize)]
+struct StartRecordFile<R> {
+    format: u32,
+    machine: R,
 }
 
 impl RuntimeDirectory {
     /// Writes the record atomically: after a failure the earlier one remains.
     pub fn write_record(&self, record: &StartRecord) -> Result<(), RuntimeError> {
         let path = self.path().join(file::MACHINE);
-        let written = StartRecordFileRef {
+        let written = StartRecordFile {
             format: FORMAT,
             machine: record,
         };
@@ -94,7 +89,8 @@ impl RuntimeDirectory {
         if format > FORMAT {
             return Err(RuntimeError::NewerRecord { path, format });
         }
-        let StartRecordFile { machine } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
+        let StartRecordFile::<StartRecord> { machine, .. } =
+            serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if machine.id != self.id {
             return Err(bad(format!("it belongs to VM {}", machine.id)));
         }

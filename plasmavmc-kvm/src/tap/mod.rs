@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
-use crate::argv::tap_count;
+use crate::argv::{digest, tap_count};
 
 /// Maps each cluster network that this host is connected to, to its bridge on this host.
 pub type NetworkBridges = BTreeMap<ShortName, BridgeName>;
@@ -76,10 +76,7 @@ pub enum TapError {
 pub fn tap_name(vm: VmId, nic: &ShortName) -> String {
     // FNV-1a: every version of this program has to compute the same value. Users can find collisions, so the rules of a host
     // leave out the second card, and its tap cannot be created.
-    let text = format!("{vm}/{nic}");
-    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let hash = digest(&format!("{vm}/{nic}"));
     let digits = format!("{hash:016x}");
     format!("{PREFIX}{}", &digits[..DIGITS])
 }

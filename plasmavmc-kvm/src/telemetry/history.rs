@@ -144,20 +144,14 @@ pub fn usage(report: &Report, before: Option<(&Report, Duration)>, process: Proc
 
 /// The usage of a guest that sends no reports, as measured on its QEMU process.
 pub fn usage_from_process(process: ProcessUsage) -> UsageSample {
-    let ProcessUsage {
-        cpu_permille,
-        memory_permille,
-        read_bytes_per_s,
-        written_bytes_per_s,
-    } = process;
     [
-        cpu_permille,
-        memory_permille,
+        process.cpu_permille,
+        process.memory_permille,
         0,
         0,
         0,
-        read_bytes_per_s,
-        written_bytes_per_s,
+        process.read_bytes_per_s,
+        process.written_bytes_per_s,
     ]
 }
 
