@@ -206,48 +206,34 @@ impl Rclone {
         ]);
         let password = Id::random().to_hex().to_string();
         let mut command = Command::new("setpriv");
-        command.args([
-            "--pdeathsig=KILL",
-            "rclone",
-            "serve",
-            "restic",
-            "--config=/dev/null",
-            "--addr=127.0.0.1:0",
-        ]);
+        command.args(["--pdeathsig=KILL", "rclone", "serve", "restic"]);
+        command.args(["--config=/dev/null", "--addr=127.0.0.1:0"]);
         command.arg(format!("target:{}", remote.path));
         command
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.envs(
-            settings
-                .into_iter()
-                .map(|(name, value)| (format!("RCLONE_CONFIG_TARGET_{name}"), value)),
-        );
+        for (name, value) in settings {
+            command.env(format!("RCLONE_CONFIG_TARGET_{name}"), value);
+        }
         command.envs([("RCLONE_USER", "plasmavmc"), ("RCLONE_PASS", &password)]);
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
-        let mut lines = child
-            .stderr
-            .take()
-            .into_iter()
-            .flat_map(|output| BufReader::new(output).lines().map_while(Result::ok));
+        let stderr = child.stderr.take().into_iter();
+        let mut lines = stderr.flat_map(|output| BufReader::new(output).lines().map_while(Result::ok));
         let rclone = Self {
             child,
             _known_hosts: known_hosts,
         };
         let mut output = String::new();
         for line in lines.by_ref() {
-            if let Some((_, port)) = line
-                .split_once("REST API on ")
-                .and_then(|(_, url)| url.rsplit_once(':'))
+            if let Some((_, address)) = line.split_once("REST API on ")
+                && let Some((_, port)) = address.rsplit_once(':')
             {
-                let url = format!(
-                    "http://plasmavmc:{password}@127.0.0.1:{}/",
-                    port.trim_end_matches(['/', ']'])
-                );
+                let port = port.trim_end_matches(['/', ']']);
+                let url = format!("http://plasmavmc:{password}@127.0.0.1:{port}/");
                 // What it says from now on goes to the server's log.
                 std::thread::Builder::new().spawn(move || lines.for_each(|line| eprintln!("rclone: {line}")))?;
                 return Ok((rclone, url));

@@ -156,15 +156,10 @@ impl RepositoryLocks {
             pid: std::process::id(),
         };
         let nonce: [u8; NONCE_BYTES] = rand::random();
-        let encrypted = self.cipher.encrypt(
-            Nonce::<Cipher>::from_slice(&nonce),
-            serde_json::to_vec(&lock)?.as_slice(),
-        );
-        let content = [
-            &nonce[..],
-            &encrypted.map_err(|error| io::Error::other(error.to_string()))?,
-        ]
-        .concat();
+        let plain = serde_json::to_vec(&lock)?;
+        let encrypted = self.cipher.encrypt(Nonce::<Cipher>::from_slice(&nonce), &plain[..]);
+        let encrypted = encrypted.map_err(|error| io::Error::other(error.to_string()))?;
+        let content = [&nonce[..], &encrypted].concat();
         let id = Id::new(Sha256::digest(&content).into()).to_hex().to_string();
         self.store.write(&id, &content).map(|()| id)
     }
@@ -173,10 +168,8 @@ impl RepositoryLocks {
     fn read(&self, id: &str) -> Option<ResticLock> {
         let content = self.store.read(id).ok()?;
         let (nonce, encrypted) = content.split_at_checked(NONCE_BYTES)?;
-        let plain = self
-            .cipher
-            .decrypt(Nonce::<Cipher>::from_slice(nonce), encrypted)
-            .ok()?;
+        let nonce = Nonce::<Cipher>::from_slice(nonce);
+        let plain = self.cipher.decrypt(nonce, encrypted).ok()?;
         match plain.split_first()? {
             (&ZSTD, packed) => serde_json::from_slice(&zstd::bulk::decompress(packed, MAX_LOCK_BYTES).ok()?).ok(),
             _ => serde_json::from_slice(&plain).ok(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use plasmavmc_storage::backups::{Backup, BackupError, WorkerFrame};
 use rustic_core::repofile::{Node, SnapshotFile};
-use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository};
+use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository, TreeId};
 
 use crate::error::from_rustic;
 
@@ -61,11 +61,7 @@ pub struct BackupTree<'a> {
 impl BackupTree<'_> {
     /// What is in a directory; nothing if there is none.
     pub fn list(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
-        let mut nodes = self
-            .repository
-            .get_tree(&self.snapshot.tree)
-            .map_err(from_rustic)?
-            .nodes;
+        let mut nodes = self.nodes(&self.snapshot.tree)?;
         for name in path {
             nodes = match nodes.iter().find(|node| node.name == *name) {
                 Some(directory) => self.children(directory)?,
@@ -75,13 +71,12 @@ impl BackupTree<'_> {
         Ok(nodes)
     }
 
+    fn nodes(&self, tree: &TreeId) -> Result<Vec<Node>, BackupError> {
+        Ok(self.repository.get_tree(tree).map_err(from_rustic)?.nodes)
+    }
+
     fn children(&self, directory: &Node) -> Result<Vec<Node>, BackupError> {
-        let tree = directory.subtree.map(|tree| self.repository.get_tree(&tree));
-        Ok(tree
-            .transpose()
-            .map_err(from_rustic)?
-            .map(|tree| tree.nodes)
-            .unwrap_or_default())
+        directory.subtree.map_or(Ok(Vec::new()), |tree| self.nodes(&tree))
     }
 
     fn content(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
@@ -94,10 +89,8 @@ impl BackupTree<'_> {
     }
 
     pub fn sizes(&self) -> Result<BTreeMap<String, u64>, BackupError> {
-        let file = self
-            .list(&[METADATA_DIR])?
-            .into_iter()
-            .find(|file| file.name == SIZES_FILE);
+        let files = self.list(&[METADATA_DIR])?;
+        let file = files.into_iter().find(|file| file.name == SIZES_FILE);
         let file = file.ok_or_else(|| BackupError::Damaged(format!("{SIZES_FILE} is missing")))?;
         Ok(serde_json::from_slice(&self.content(&file)?)?)
     }

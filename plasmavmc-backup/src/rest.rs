@@ -124,10 +124,8 @@ impl ReadBackend for RestBackend {
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
         if kind == FileType::Config {
             let found = self.request(&Method::GET, kind.dirname(), None, &[])?;
-            return Ok(found
-                .map(|config| (Id::default(), config.len() as u32))
-                .into_iter()
-                .collect());
+            let config = found.map(|config| (Id::default(), config.len() as u32));
+            return Ok(config.into_iter().collect());
         }
         self.list_directory(kind.dirname())
     }
@@ -137,10 +135,8 @@ impl ReadBackend for RestBackend {
     }
 
     fn read_partial(&self, kind: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        let range = format!(
-            "bytes={offset}-{}",
-            (u64::from(offset) + u64::from(length)).saturating_sub(1)
-        );
+        let last = (u64::from(offset) + u64::from(length)).saturating_sub(1);
+        let range = format!("bytes={offset}-{last}");
         self.request_file(&Method::GET, (kind, id), Some(&range), &[])
     }
 

@@ -87,12 +87,8 @@ fn handle_request(watch: &Arc<TargetWatchdog>) -> Result<WorkerFrame, BackupErro
     match request {
         WorkerRequest::Create => {}
         WorkerRequest::List => {
-            let mut backups: Vec<Backup> = opened
-                .get_all_snapshots()
-                .map_err(from_rustic)?
-                .iter()
-                .filter_map(parse_backup)
-                .collect();
+            let snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+            let mut backups: Vec<Backup> = snapshots.iter().filter_map(parse_backup).collect();
             backups.sort_by_key(|backup| backup.created_at_ms);
             return Ok(WorkerFrame::Backups(backups));
         }
@@ -118,10 +114,8 @@ fn handle_request(watch: &Arc<TargetWatchdog>) -> Result<WorkerFrame, BackupErro
         WorkerRequest::Check { reads_data } => check(&opened, CheckOptions::default().read_data(reads_data))?,
         WorkerRequest::CheckPart { part, parts } => {
             let subset = ReadSubsetOption::IdSubSet((part, parts));
-            check(
-                &opened,
-                CheckOptions::default().read_data(true).read_data_subset(subset),
-            )?;
+            let options = CheckOptions::default().read_data(true).read_data_subset(subset);
+            check(&opened, options)?;
         }
     }
     Ok(WorkerFrame::Done)
@@ -154,11 +148,9 @@ pub fn expired(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<Snap
     options.keep_yearly = count(keep.yearly);
     let mut expired = Vec::new();
     for snapshots in groups.into_values() {
-        let judged = options
-            .apply(snapshots, &Zoned::now())
-            .map_err(from_rustic)?
-            .into_iter();
-        expired.extend(judged.filter(|judged| !judged.keep).map(|judged| judged.snapshot));
+        let judged = options.apply(snapshots, &Zoned::now()).map_err(from_rustic)?;
+        let unwanted = judged.into_iter().filter(|judged| !judged.keep);
+        expired.extend(unwanted.map(|judged| judged.snapshot));
     }
     Ok(expired)
 }

@@ -62,11 +62,9 @@ fn verify_disks(
     };
     let files = BackupTree { repository, snapshot };
     let (sizes, mut disks) = (files.sizes()?, BTreeMap::<String, ParentBlocks>::new());
-    files
-        .list(&[METADATA_DIR])?
-        .iter()
-        .flat_map(|file| file.content.iter().flatten())
-        .try_for_each(is_stored)?;
+    for file in files.list(&[METADATA_DIR])? {
+        file.content.iter().flatten().try_for_each(is_stored)?;
+    }
     for name in sizes.keys() {
         let blocks = disks.entry(name.clone()).or_default();
         files.for_each_block(name, |start, block| {
@@ -86,10 +84,9 @@ pub fn save(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) 
         .and_then(|id| verify_disks(&repository, find(&repository, id).ok()?.0).ok());
     let mut options = BackupOptions::default();
     options.parent_opts.force = found.is_none();
-    options
-        .parent_opts
-        .parents
-        .extend(new.parent.clone().filter(|_| found.is_some()));
+    if found.is_some() {
+        options.parent_opts.parents.extend(new.parent.clone());
+    }
     let (sizes, parent) = found.unwrap_or_default();
     WorkerFrame::Sizes(sizes).send(&[])?;
     let time = Timestamp::from_millisecond(new.created_at_ms.cast_signed()).unwrap_or_default();
@@ -109,13 +106,9 @@ pub fn save(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) 
         fed: (0, 0),
     };
     let feeding = std::thread::Builder::new().spawn(move || feeder.feed(&new.sizes, parent))?;
+    let source = ChannelSource(Mutex::new(Some(taken)));
     let snapshot = repository
-        .archive(
-            &options,
-            &ChannelSource(Mutex::new(Some(taken))),
-            snapshot,
-            &["/".into()],
-        )
+        .archive(&options, &source, snapshot, &["/".into()])
         .map_err(from_rustic)?;
     let fed = feeding
         .join()
@@ -158,13 +151,9 @@ impl SnapshotFeeder {
             next = WorkerFrame::read(&mut input)?;
         }
         for (name, data) in files {
+            let path = format!("/{METADATA_DIR}/{name}");
             // Without a parent's time, they are always read.
-            self.add(
-                format!("/{METADATA_DIR}/{name}"),
-                data.len() as u64,
-                Some(Timestamp::now()),
-                Some(data),
-            )?;
+            self.add(path, data.len() as u64, Some(Timestamp::now()), Some(data))?;
         }
         for disk in sizes.keys() {
             let is_incremental = match &next.0 {
@@ -183,10 +172,8 @@ impl SnapshotFeeder {
                     u64::MAX
                 };
                 let later = before.split_off(&start);
-                for (start, (size, time)) in std::mem::replace(&mut before, later)
-                    .into_iter()
-                    .filter(|_| is_incremental)
-                {
+                let unchanged = std::mem::replace(&mut before, later);
+                for (start, (size, time)) in unchanged.into_iter().filter(|_| is_incremental) {
                     self.add(block_path(disk, start), size, time, None)?;
                 }
                 if start == u64::MAX {

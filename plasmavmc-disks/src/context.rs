@@ -10,6 +10,7 @@ use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, Machine};
 use plasmavmc_kvm::refused::PreflightError;
+use plasmavmc_storage::replicas::StorageDaemon;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{DiskLocation, VmId, VmSpec, Volume};
 
@@ -19,7 +20,7 @@ use crate::locks::VmDiskLocks;
 use crate::pools;
 use crate::pools::Pools;
 use crate::pools::identity::PoolError;
-use crate::pools::storage::{StorageMonitor, StorageUnresponsive};
+use crate::pools::storage::{StorageMonitor, StorageUnresponsive, vm_locations};
 
 /// The QEMUs of this host. The lock is held only for lookups and changes.
 pub type Machines = Arc<Mutex<BTreeMap<VmId, Machine>>>;
@@ -73,6 +74,20 @@ impl DiskContext {
         &self.pools
     }
 
+    /// The user and group that QEMU and the storage daemons run as.
+    pub(crate) fn user(&self) -> Option<(u32, u32)> {
+        self.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
+    }
+
+    pub(crate) fn daemon(&self) -> StorageDaemon {
+        StorageDaemon { user: self.user() }
+    }
+
+    /// Fails unless all storage of a VM answers.
+    pub(crate) async fn check_responsive(&self, spec: &VmSpec) -> Result<(), StorageError> {
+        Ok(self.storage.check_responsive(&vm_locations(spec, &self.pools)).await?)
+    }
+
     /// The paths of all volumes that a VM names, of which `made` exist. Fails if a file is not allowed or a pool is not mounted.
     pub async fn resolve_paths(
         &self,
@@ -110,6 +125,17 @@ impl DiskContext {
             }
         }
         self.ensure_isos(spec).await
+    }
+
+    /// Brings the images that a VM needs to this host, however long that takes.
+    pub(crate) async fn fetch_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
+        loop {
+            // Each call waits for some seconds.
+            match self.ensure_images(spec).await {
+                Err(StorageError::ImageCopy(ImageCopyError::InProgress { .. })) => {}
+                provided => return provided,
+            }
+        }
     }
 
     /// Ensures that the ISOs in the VM's CD-ROM drives are on this host. Other images are copied when a disk is created

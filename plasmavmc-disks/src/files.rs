@@ -47,13 +47,9 @@ impl HostFilePolicy {
             let known = directory.canonicalize();
             real.starts_with(directory) || known.is_ok_and(|known| real.starts_with(known))
         };
-        self.deny
-            .iter()
-            .find(is_below)
-            .map(|directory| PreflightReason::Reserved {
-                path: path.to_owned(),
-                directory: directory.clone(),
-            })
+        let directory = self.deny.iter().find(is_below)?.clone();
+        let path = path.to_owned();
+        Some(PreflightReason::Reserved { path, directory })
     }
 }
 
@@ -67,25 +63,22 @@ fn referenced_files(spec: &VmSpec) -> Vec<(String, &Path)> {
         );
     }
     for (index, cdrom) in spec.cdroms.iter().enumerate() {
-        locations.extend(
-            cdrom
-                .image
-                .as_ref()
-                .map(|image| (format!("cdroms[{index}].image"), image)),
-        );
+        if let Some(image) = &cdrom.image {
+            locations.push((format!("cdroms[{index}].image"), image));
+        }
     }
     let files = locations.into_iter().filter_map(|(field, location)| match location {
         DiskLocation::File { path } => Some((field, path.as_path())),
         DiskLocation::Volume { .. } => None,
     });
-    let boot = spec.direct_boot.iter().flat_map(|boot| {
-        let initrd = boot
-            .initrd
-            .as_deref()
-            .map(|initrd| ("direct_boot.initrd".to_owned(), initrd));
-        std::iter::once(("direct_boot.kernel".to_owned(), boot.kernel.as_path())).chain(initrd)
-    });
-    files.chain(boot).collect()
+    let mut files: Vec<_> = files.collect();
+    if let Some(boot) = &spec.direct_boot {
+        files.push(("direct_boot.kernel".to_owned(), boot.kernel.as_path()));
+        if let Some(initrd) = &boot.initrd {
+            files.push(("direct_boot.initrd".to_owned(), initrd.as_path()));
+        }
+    }
+    files
 }
 
 #[cfg(test)]

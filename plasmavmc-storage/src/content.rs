@@ -102,12 +102,8 @@ impl DiskTools {
         let clusters = async |layer: &VolumeLayer| {
             let placed = placed.with_files(&disk.location, &layer.path, std::slice::from_ref(layer));
             let name = VerifiedDisk::check(alone, &placed).await?.qemu_img_name()?;
-            let mapped = map::blocks(
-                Command::new(self.qemu_img.program()),
-                &name,
-                CLUSTER_BYTES as u64,
-                |extent| !extent.zero,
-            );
+            let qemu_img = Command::new(self.qemu_img.program());
+            let mapped = map::blocks(qemu_img, &name, CLUSTER_BYTES as u64, |extent| !extent.zero);
             mapped
                 .await
                 .map(|(_, clusters)| clusters)
@@ -151,11 +147,8 @@ impl DiskReader {
 
     /// How much is left to read.
     pub fn remaining_bytes(&self) -> u64 {
-        let lengths = self
-            .blocks
-            .iter()
-            .map(|start| block_length(self.size_bytes(), *start) as u64);
-        lengths.sum()
+        let length = |start: &u64| block_length(self.size_bytes(), *start) as u64;
+        self.blocks.iter().map(length).sum()
     }
 
     /// The next block, and where it begins.

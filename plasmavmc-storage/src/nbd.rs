@@ -80,11 +80,9 @@ impl NbdClient {
         let stream = &mut self.stream;
         stream.write_all(&request).await?;
         stream.write_all(data).await?;
-        let (reply, error, from) = (
-            stream.read_u32().await?,
-            stream.read_u32().await?,
-            stream.read_u64().await?,
-        );
+        let reply = stream.read_u32().await?;
+        let error = stream.read_u32().await?;
+        let from = stream.read_u64().await?;
         match error {
             _ if (reply, from) != (REPLY_MAGIC, start) => {
                 Err(io::Error::other("the NBD reply does not match any request"))

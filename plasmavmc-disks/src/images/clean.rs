@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_core::vms::volumes::unused_images;
-use plasmavmc_kvm::images::backing_name;
+use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_storage::import::remove_leftovers;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::ShortName;
@@ -28,10 +28,7 @@ const PARTIAL_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 impl ImageManager {
     pub(super) async fn run_cleaner(self) {
-        tokio::select! {
-            () = self.0.stop.cancelled() => {}
-            () = self.cleanup_loop() => {}
-        }
+        self.deps.stop.run_until_cancelled(self.cleanup_loop()).await;
     }
 
     async fn cleanup_loop(&self) {
@@ -49,13 +46,13 @@ impl ImageManager {
             if !unused.is_empty() {
                 sleep(CREATION_GRACE_PERIOD).await;
             }
-            let _naming = self.0.publish_lock.lock().await;
+            let _naming = self.publish_lock.lock().await;
             // None is removed if this host does not know the latest records.
-            let removable = match unused.is_empty() || self.0.store.catch_up().await.is_err() {
+            let removable = match unused.is_empty() || self.store.catch_up().await.is_err() {
                 true => BTreeSet::new(),
                 false => &unused & &self.unused(),
             };
-            for (_, location) in self.0.pools.locations() {
+            for (_, location) in self.deps.pools.locations() {
                 match self.clean(&location, removable.clone()).await {
                     Ok(()) => {
                         known.remove(&location.name);
@@ -71,7 +68,7 @@ impl ImageManager {
 
     /// Returns when the set of unused images differs from this one.
     async fn wait_for_unused_change(&self, known: &BTreeSet<ShortName>) {
-        let mut revision = self.0.cache.revision();
+        let mut revision = self.deps.cache.revision();
         while self.unused() == *known {
             // The cache ends with the server.
             if revision.changed().await.is_err() {
@@ -81,12 +78,12 @@ impl ImageManager {
     }
 
     fn unused(&self) -> BTreeSet<ShortName> {
-        self.0.cache.read(unused_images)
+        self.deps.cache.read(unused_images)
     }
 
     /// Cleans one pool, unless it is missing or its storage does not answer.
     async fn clean(&self, location: &StorageLocation, unused: BTreeSet<ShortName>) -> io::Result<()> {
-        let Ok(Some(_)) = self.0.storage.space(location).await else {
+        let Ok(Some(_)) = self.deps.storage.space(location).await else {
             return Ok(());
         };
         // A thread that hung with its storage must not go on later: what was unused may be in use by then.
@@ -95,7 +92,7 @@ impl ImageManager {
         let directory = location.directory.clone();
         let cleans = tokio::task::spawn_blocking(move || clean(&directory, &unused, &cancel));
         tokio::select! {
-            _ = self.0.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
+            _ = self.deps.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
             cleaned = cleans => cleaned?,
         }
     }
@@ -113,7 +110,7 @@ fn clean(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationTo
         }
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
         if age().is_some_and(|age| age > PARTIAL_RETENTION) {
-            remove(&entry.path())?;
+            layers::remove(&entry.path())?;
         }
     }
     let name_of = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -139,18 +136,11 @@ fn clean(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationTo
         if cancel.is_cancelled() {
             break;
         }
-        failpoint::CLEAN.around_blocking(|| remove(image))?;
+        // Another host that shares the pool may have removed it already.
+        failpoint::CLEAN.around_blocking(|| layers::remove(image))?;
         tracing::info!(file = %image.display(), "removed the file of a deleted image");
     }
     Ok(())
-}
-
-/// Another host that shares the pool may have removed it already.
-fn remove(file: &Path) -> io::Result<()> {
-    match std::fs::remove_file(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
 
 #[cfg(test)]

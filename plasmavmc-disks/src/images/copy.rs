@@ -29,8 +29,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Another host that sends nothing for this long has gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 256 << 10;
-/// The names of all images begin with this: see [`ImageDigest::volume`].
-const IMAGE_PREFIX: &str = plasmavmc_types::ImageDigest::VOLUME_PREFIX;
 /// Maximum number of chunks in flight.
 const QUEUE_CAPACITY: usize = 8;
 
@@ -83,7 +81,7 @@ impl ImageManager {
     /// Ensures that the file of an image is in a pool, copying it from another host if needed. The caller may drop this
     /// future and call again; the copy continues.
     pub async fn ensure(&self, pool: &PoolName, volume: &ShortName) -> Result<(), ImageCopyError> {
-        let Some(directory) = self.0.pools.directory(pool) else {
+        let Some(directory) = self.deps.pools.directory(pool) else {
             // The caller reports this with the field's name.
             return Ok(());
         };
@@ -109,26 +107,26 @@ impl ImageManager {
 
     /// The copy to this path, started if it does not run.
     fn join_or_start(&self, pool: &PoolName, volume: &ShortName, path: &Path) -> watch::Receiver<ImageTransferState> {
-        let mut copies = self.0.transfers.lock();
+        let mut copies = self.transfers.lock();
         if let Some(running) = copies.get(path) {
             return running.clone();
         }
         let (sender, state) = watch::channel(ImageTransferState::default());
         copies.insert(path.to_owned(), state.clone());
         let (images, pool, volume, path) = (self.clone(), pool.clone(), volume.clone(), path.to_owned());
-        self.0.tasks.spawn(task::boxed(async move {
+        self.tasks.spawn(task::boxed(async move {
             let outcome = tokio::select! {
-                () = images.0.stop.cancelled() => Err("the server is shutting down".to_owned()),
+                () = images.deps.stop.cancelled() => Err("the server is shutting down".to_owned()),
                 copied = images.copy(&pool, &volume, &path, &sender) => copied,
             };
-            images.0.transfers.lock().remove(&path);
+            images.transfers.lock().remove(&path);
             sender.send_modify(|state| state.outcome = Some(outcome));
         }));
         state
     }
 
     fn display_name(&self, volume: &ShortName) -> String {
-        let name = self.0.cache.read(|view| {
+        let name = self.deps.cache.read(|view| {
             let mut images = view.images.values();
             let image = images.find(|image| image.value.digest.volume() == *volume)?;
             Some(image.value.name.clone())
@@ -144,13 +142,13 @@ impl ImageManager {
         state: &watch::Sender<ImageTransferState>,
     ) -> Result<(), String> {
         let (_, available_bytes) = self.available_space(pool).await.map_err(|error| error_chain(&error))?;
-        let mut hosts: Vec<(HostId, String, Address)> = self.0.cache.read(|view| {
+        let mut hosts: Vec<(HostId, String, Address)> = self.deps.cache.read(|view| {
             let hosts = peers::hosts(view);
             let hosts = hosts.map(|(id, name, address)| (id, name.to_string(), address.clone()));
             hosts.collect()
         });
         // Another pool of this host may have it.
-        hosts.sort_by_key(|(id, ..)| *id != self.0.host);
+        hosts.sort_by_key(|(id, ..)| *id != self.deps.host);
         let partial = path.with_file_name(self.partial_name(volume.as_str()));
         let mut problems = Vec::new();
         for (_, host, address) in hosts {
@@ -158,18 +156,13 @@ impl ImageManager {
                 state.host.clone_from(&host);
                 state.progress = Progress::default();
             });
-            let copied = match self.fetch(&address, volume).await {
-                Ok(chunks) => write(chunks, volume, &partial, available_bytes, state).await,
-                Err(problem) => Err(problem),
+            let copied = async {
+                let chunks = self.fetch(&address, volume).await?;
+                write(chunks, volume, &partial, available_bytes, state).await?;
+                let named = failpoint::COPY.around(tokio::fs::rename(&partial, path)).await;
+                named.map_err(|error| write_error(path, error))
             };
-            let named = match copied {
-                Ok(()) => {
-                    let named = failpoint::COPY.around(tokio::fs::rename(&partial, path)).await;
-                    named.map_err(|error| write_error(path, error))
-                }
-                Err(problem) => Err(problem),
-            };
-            match named {
+            match copied.await {
                 Ok(()) => return Ok(()),
                 Err(problem) => problems.push(format!("{host}: {problem}")),
             }
@@ -181,12 +174,9 @@ impl ImageManager {
 
     /// Sends the file of an image to another host.
     pub async fn send(&self, volume: &str) -> Result<mpsc::Receiver<Result<FetchImageResponse, Status>>, Status> {
-        let volume = ShortName::new(volume)
-            .ok()
-            .filter(|volume| volume.as_str().starts_with(IMAGE_PREFIX));
-        let opened = match volume {
-            Some(volume) => self.open(&volume).await,
-            None => None,
+        let opened = match ShortName::new(volume) {
+            Ok(volume) if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) => self.open(&volume).await,
+            _ => None,
         };
         let (mut file, file_bytes) = opened.ok_or_else(|| Status::not_found("image not found"))?;
         let (sender, chunks) = mpsc::channel(QUEUE_CAPACITY);
@@ -216,7 +206,7 @@ impl ImageManager {
         let request = FetchImageRequest {
             volume: volume.to_string(),
         };
-        let response = peers::call(&self.0.tls, address, RESPONSE_TIMEOUT, |mut server| async move {
+        let response = peers::call(&self.deps.tls, address, RESPONSE_TIMEOUT, |mut server| async move {
             server.fetch_image(request).await
         });
         response.await.map_err(|status| status.message().to_owned())
@@ -224,14 +214,8 @@ impl ImageManager {
 
     /// The file of an image in one of this host's pools, with its size.
     async fn open(&self, volume: &ShortName) -> Option<(File, u64)> {
-        for (_, location) in self.0.pools.locations() {
-            if self
-                .0
-                .storage
-                .check_responsive(std::slice::from_ref(&location))
-                .await
-                .is_err()
-            {
+        for (_, location) in self.deps.pools.locations() {
+            if self.deps.storage.space(&location).await.is_err() {
                 continue;
             }
             let path = location.directory.join(volume.as_str());

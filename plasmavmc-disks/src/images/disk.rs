@@ -16,7 +16,7 @@ use super::{ImageCopyError, ImageManager};
 impl ImageManager {
     /// Fails while a disk of this VM is read, sealed or replaced.
     pub fn check_disks_idle(&self, vm: VmId) -> Result<(), ImageCopyError> {
-        self.0.cache.read(|view| {
+        self.deps.cache.read(|view| {
             if let Some(why) = plasmavmc_core::snapshots::start_blocker(view, vm) {
                 return Err(ImageCopyError::Busy(why));
             }
@@ -40,7 +40,7 @@ impl ImageManager {
     ) -> Result<String, PullError> {
         running.reporter.step("reading the disk", 0);
         let (directory, _) = self.available_space(&pull.pool).await?;
-        let (pools, disk) = (Arc::clone(&self.0.pools), original.clone());
+        let (pools, disk) = (Arc::clone(&self.deps.pools), original.clone());
         let places =
             tokio::task::spawn_blocking(move || pools.resolve_paths(disk.vm, &disk.spec, &disk.created_volumes));
         let placed = VmResources {
@@ -48,15 +48,15 @@ impl ImageManager {
             ..VmResources::default()
         };
         let field = format!("disk {}", original.disk.name);
-        let qemu_img = QemuImg::find(Some(&self.0.qemu_img)).await?;
+        let qemu_img = QemuImg::find(Some(&self.deps.qemu_img)).await?;
         let content = qemu_img.content(&field, &original.disk, &placed).await?;
         let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,
         };
         let advance = |progress| report_progress(&running.reporter, progress);
-        let converted = flatten(&self.0.qemu_img, &content, pool, advance).await?;
-        let naming = self.0.publish_lock.lock().await;
+        let converted = flatten(&self.deps.qemu_img, &content, pool, advance).await?;
+        let naming = self.publish_lock.lock().await;
         self.publish(running, pull, converted, String::new(), naming).await
     }
 }

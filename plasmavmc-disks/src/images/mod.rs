@@ -38,26 +38,16 @@ const PARTIAL_PREFIX: &str = ".download-";
 
 /// The images of this host. Clones share everything.
 #[derive(Debug, Clone)]
-pub struct ImageManager(Arc<Inner>);
-
-#[derive(Debug)]
-struct Inner {
-    host: HostId,
+pub struct ImageManager {
+    deps: Arc<ImageManagerDeps>,
     store: Store,
-    cache: Cache,
-    pools: Arc<Pools>,
-    storage: StorageMonitor,
-    qemu_img: PathBuf,
-    catalogue: Catalogue,
-    tls: Arc<ClientConfig>,
-    transfers: copy::ImageTransfers,
+    transfers: Arc<copy::ImageTransfers>,
     /// The images that this process downloads.
     pulling: watch::Sender<BTreeSet<ImageName>>,
     /// Held while an image gets its name in a pool and its record, and while dropped ones are removed: an image that is
     /// pulled again must not be removed at the same time.
     publish_lock: Arc<Mutex<()>>,
     tasks: TaskTracker,
-    stop: CancellationToken,
 }
 
 /// What the images of a host need.
@@ -77,42 +67,34 @@ pub struct ImageManagerDeps {
 
 impl ImageManager {
     pub fn start(deps: ImageManagerDeps) -> Self {
-        let tasks = TaskTracker::new();
-        let images = Self(Arc::new(Inner {
-            host: deps.host,
-            store: Store::new(deps.kv, deps.cache.clone()),
-            cache: deps.cache,
-            pools: deps.pools,
-            storage: deps.storage,
-            qemu_img: deps.qemu_img,
-            catalogue: deps.catalogue,
-            tls: deps.tls,
-            transfers: copy::ImageTransfers::default(),
+        let images = Self {
+            store: Store::new(Arc::clone(&deps.kv), deps.cache.clone()),
+            deps: Arc::new(deps),
+            transfers: Arc::default(),
             pulling: Default::default(),
             publish_lock: Arc::default(),
-            tasks: tasks.clone(),
-            stop: deps.stop,
-        }));
-        tasks.spawn(task::boxed(images.clone().run_cleaner()));
+            tasks: TaskTracker::new(),
+        };
+        images.tasks.spawn(task::boxed(images.clone().run_cleaner()));
         images
     }
 
     pub fn catalogue(&self) -> &Catalogue {
-        &self.0.catalogue
+        &self.deps.catalogue
     }
 
     pub fn has_pool(&self, pool: &PoolName) -> bool {
-        self.0.pools.directory(pool).is_some()
+        self.deps.pools.directory(pool).is_some()
     }
 
     /// Waits for everything that runs. It ends soon after the host agent was told to stop.
     pub async fn wait_stopped(&self) {
-        self.0.tasks.close();
-        self.0.tasks.wait().await;
+        self.tasks.close();
+        self.tasks.wait().await;
     }
 
     /// The name of a file under construction in a pool. Two hosts that share a pool have different ones.
     fn partial_name(&self, name: &str) -> String {
-        format!("{PARTIAL_PREFIX}{name}-{}", self.0.host)
+        format!("{PARTIAL_PREFIX}{name}-{}", self.deps.host)
     }
 }

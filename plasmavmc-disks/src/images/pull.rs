@@ -1,5 +1,6 @@
 //! Gets images from outside, or from a disk of a VM. Each pull is an operation.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -175,12 +176,9 @@ struct DownloadLock {
 
 impl DownloadLock {
     async fn acquire(images: &ImageManager, image: &ImageName) -> Self {
-        let mut changes = images.0.pulling.subscribe();
-        while !images
-            .0
-            .pulling
-            .send_if_modified(|pulling| pulling.insert(image.clone()))
-        {
+        let mut changes = images.pulling.subscribe();
+        let claim = |pulling: &mut BTreeSet<ImageName>| pulling.insert(image.clone());
+        while !images.pulling.send_if_modified(claim) {
             changes.changed().await.expect("the sender is part of the images");
         }
         Self {
@@ -193,7 +191,6 @@ impl DownloadLock {
 impl Drop for DownloadLock {
     fn drop(&mut self) {
         self.images
-            .0
             .pulling
             .send_if_modified(|pulling| pulling.remove(&self.image));
     }
@@ -312,14 +309,14 @@ impl ImageManager {
             PullSource::Url(request) => self.download_to_pool(pull, request.clone(), &running.reporter).await?,
         };
         running.reporter.step("verifying and converting", 0);
-        let naming = self.0.publish_lock.lock().await;
+        let naming = self.publish_lock.lock().await;
         let (directory, _) = self.available_space(&pull.pool).await?;
         let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,
         };
         let advance = |progress| report_progress(&running.reporter, progress);
-        let converted = import(&self.0.qemu_img, &path, pull.format, pool, advance).await?;
+        let converted = import(&self.deps.qemu_img, &path, pull.format, pool, advance).await?;
         // The source is not needed any more. If this fails, the cleaner removes it later.
         let _ = tokio::fs::remove_file(&path).await;
         self.publish(running, pull, converted, published, naming).await
@@ -387,13 +384,13 @@ impl ImageManager {
     /// The directory of a pool, and how much an image may take there.
     pub(super) async fn available_space(&self, pool: &PoolName) -> Result<(PathBuf, u64), PullError> {
         let no_pool = || PullError::NoPool(pool.clone());
-        let location = self.0.pools.location(pool).ok_or_else(no_pool)?;
-        let space = self.0.storage.space(&location).await?.ok_or_else(no_pool)?;
+        let location = self.deps.pools.location(pool).ok_or_else(no_pool)?;
+        let space = self.deps.storage.space(&location).await?.ok_or_else(no_pool)?;
         // If the pool is not mounted, its directory is an empty one on another disk.
-        let (pools, name) = (Arc::clone(&self.0.pools), pool.clone());
+        let (pools, name) = (Arc::clone(&self.deps.pools), pool.clone());
         let settles = tokio::task::spawn_blocking(move || pools.ensure_id(&name));
         tokio::select! {
-            silence = self.0.storage.wait_unresponsive(std::slice::from_ref(&location)) => return Err(silence.into()),
+            silence = self.deps.storage.wait_unresponsive(std::slice::from_ref(&location)) => return Err(silence.into()),
             settled = settles => settled.map_err(|stopped| file_error(&location.directory, stopped.into()))??,
         }
         Ok((location.directory, space.free_bytes.saturating_sub(KEEP_FREE_BYTES)))
@@ -416,12 +413,10 @@ fn put_image(
         let key = Key::DroppedImage(image.digest);
         write = write.expect(key.clone(), dropped.revision).delete(key);
     }
-    Ok(
-        match existing.filter(|existing| existing.value.digest != image.digest) {
-            Some(existing) => drop_image(view, write, &existing.value, wall_ms()),
-            None => write,
-        },
-    )
+    if let Some(replaced) = existing.filter(|existing| existing.value.digest != image.digest) {
+        write = drop_image(view, write, &replaced.value, wall_ms());
+    }
+    Ok(write)
 }
 
 pub(super) fn report_progress(report: &ProgressReporter, progress: Progress) -> ControlFlow<()> {

@@ -17,14 +17,14 @@ use plasmavmc_kvm::layers::{LayerChain, blocking_io};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
-use plasmavmc_types::{Disk, DiskFormat, DiskTask, OperationId, Snapshot, VmId};
+use plasmavmc_types::{Disk, DiskFormat, DiskTask, OperationId, Snapshot, VmId, VmSpec};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use uuid::Uuid;
 
 use super::seal::seal_one;
 use super::stage::needed_tags;
-use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, vm_spec};
+use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks};
 use crate::locks::VmDiskLock;
 
 const TICK: Duration = Duration::from_millis(500);
@@ -63,20 +63,16 @@ impl DiskManager {
             }
             let is_frozen = |vm: &VmId| self.machine(*vm).is_some_and(|machine| machine.is_quiesced());
             let mut left: Vec<VmId> = self.running_vms().into_iter().filter(is_frozen).collect();
-            self.cache().read(|view| {
-                left.extend(
-                    view.vms
-                        .keys()
-                        .filter(|vm| self.pending_replacement(view, **vm).is_some()),
-                )
+            self.with_view(|view| {
+                let is_pending = |vm: &&VmId| self.pending_replacement(view, **vm).is_some();
+                left.extend(view.vms.keys().filter(is_pending));
             });
-            for vm in left
-                .into_iter()
-                .filter(|vm| !self.context.vm_locks.is_locked(*vm) && busy.insert(Some(*vm)))
-            {
-                tasks.spawn(task::boxed(self.clone().finish_interrupted(vm)));
+            for vm in left {
+                if !self.context.vm_locks.is_locked(vm) && busy.insert(Some(vm)) {
+                    tasks.spawn(task::boxed(self.clone().finish_interrupted(vm)));
+                }
             }
-            let kept = self.cache().read(needed_tags);
+            let kept = self.with_view(needed_tags);
             kept_at_sweep.extend(kept.iter().cloned());
             if (swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) || !kept.is_superset(&kept_at_sweep))
                 && busy.insert(None)
@@ -96,7 +92,7 @@ impl DiskManager {
         if let (Some(machine), Some(_lock)) = (self.machine(vm), self.context.vm_locks.try_lock(vm)) {
             machine.unquiesce().await;
         }
-        let is_due = self.cache().read(|view| self.pending_replacement(view, vm).is_some());
+        let is_due = self.with_view(|view| self.pending_replacement(view, vm).is_some());
         if is_due && let Err(error) = self.finish_replacement(vm).await {
             tracing::warn!(%vm, error = %error_chain(&error), "disk replacement is still pending");
             tokio::time::sleep(RETRY_AFTER).await;
@@ -111,7 +107,7 @@ impl DiskManager {
         let mut checked = BTreeMap::<VmId, (CompactionInputs, Instant)>::new();
         loop {
             ticks.tick().await;
-            let vms: BTreeMap<VmId, CompactionInputs> = self.cache().read(|view| {
+            let vms: BTreeMap<VmId, CompactionInputs> = self.with_view(|view| {
                 let layered = view.vms.iter().filter(|(_, vm)| vm.restore_points.is_some());
                 layered
                     .filter_map(|(vm, _)| Some((*vm, (self.role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
@@ -138,7 +134,7 @@ impl DiskManager {
 
     /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.
     async fn report(&self, vm: VmId, merge_problem: Option<String>) -> Result<(), DisksError> {
-        let looked_for = self.cache().read(|view| snapshots::restore_points(view, vm).snapshots);
+        let looked_for = self.with_view(|view| snapshots::restore_points(view, vm).snapshots);
         let found = if looked_for.is_empty() {
             Vec::new()
         } else {
@@ -147,7 +143,7 @@ impl DiskManager {
         let has = |snapshot: &Snapshot| (snapshot.job, found.iter().any(|name| name == snapshot.name.as_str()));
         let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
         let report = |view: &ClusterView| snapshots::report(view, vm, self.host, &has, merge_problem.as_deref());
-        match self.cache().read(report) {
+        match self.with_view(report) {
             Some(_) => self.change(|view| Ok(report(view))).await,
             None => Ok(()),
         }
@@ -177,8 +173,8 @@ impl DiskManager {
             return Ok(false);
         };
         self.catch_up().await?;
-        let spec = self.cache().read(|view| vm_spec(view, vm))?;
-        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
+        let spec = self.spec(vm)?;
+        let paths = self.paths(vm, &spec).await?;
         let machine = match role {
             DiskRole::Running => Some(self.steady_machine(vm).ok_or(DisksError::VmInTransition)?),
             DiskRole::Stopped | DiskRole::Replica => None,
@@ -194,10 +190,7 @@ impl DiskManager {
             lock,
             machine,
         };
-        let disks: Vec<&Disk> = own_disks(&spec)
-            .filter(|disk| disk.format == DiskFormat::Qcow2)
-            .collect();
-        for disk in disks {
+        for disk in layered_disks(&spec) {
             let volume = paths.volume(disk)?;
             if work.should_yield() {
                 return Ok(false);
@@ -208,7 +201,7 @@ impl DiskManager {
             } else if let Some(chain) = self.replica_chain(vm, &spec, &paths, disk).await? {
                 work.compact_chain(&chain).await?
             } else {
-                !tokio::fs::try_exists(&volume).await? || work.compact_offline(&paths, disk).await?
+                !tokio::fs::try_exists(&volume).await? || work.compact_offline(disk).await?
             };
             if !is_done {
                 return Ok(false);
@@ -236,11 +229,8 @@ impl DiskManager {
     /// Cleans up layer changes that an earlier server process left unfinished. The caller holds the VM's lock.
     pub(super) async fn recover_chains(&self, machine: &Machine) -> Result<(), DisksError> {
         let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
-        let paths = VmPaths::resolve(&self.context, machine.key().vm, &spec).await?;
-        let disks: Vec<&Disk> = own_disks(&spec)
-            .filter(|disk| disk.format == DiskFormat::Qcow2)
-            .collect();
-        for disk in disks {
+        let paths = self.paths(machine.key().vm, &spec).await?;
+        for disk in layered_disks(&spec) {
             if paths.layers(disk).await?.len() > 1 {
                 let ((qmp, _devices), volume, disk) = (machine.monitor().await?, paths.volume(disk)?, disk.clone());
                 LayerChain { qmp, disk, volume }.recover().await?;
@@ -248,6 +238,12 @@ impl DiskManager {
         }
         Ok(())
     }
+}
+
+fn layered_disks(spec: &VmSpec) -> Vec<&Disk> {
+    own_disks(spec)
+        .filter(|disk| disk.format == DiskFormat::Qcow2)
+        .collect()
 }
 
 struct ChainCompactor<'a> {
@@ -265,19 +261,14 @@ impl ChainCompactor<'_> {
             let state = machine.state().borrow().clone();
             state.action.is_some() || state.frozen
         };
-        let has_role = self
-            .disks
-            .cache()
-            .read(|view| self.disks.role(view, self.vm) == Some(self.role));
+        let has_role = self.disks.with_view(|view| self.disks.role(view, self.vm)) == Some(self.role);
         self.lock.has_waiters() || !has_role || self.machine.as_ref().is_some_and(is_busy)
     }
 
     /// The next step, if the pool has room for it.
     async fn next_step(&self, disk: &Disk, files: &[VolumeLayer]) -> Result<Option<CompactionStep>, DisksError> {
-        let (all, mut kept) = (
-            files.to_vec(),
-            self.disks.cache().read(|view| snapshots::kept_tags(view, self.vm)),
-        );
+        let all = files.to_vec();
+        let mut kept = self.disks.with_view(|view| snapshots::kept_tags(view, self.vm));
         let (layers, step, free_bytes) = blocking_io(move || {
             let mut layers = Vec::new();
             for file in &all {
@@ -296,10 +287,9 @@ impl ChainCompactor<'_> {
             return Ok(None);
         };
         // Until a merge has ended, what the lower layer lacks is in the pool twice.
-        let upper = if let CompactionStep::Merge(index) = step {
-            index - 1
-        } else {
-            0
+        let upper = match step {
+            CompactionStep::Merge(index) => index - 1,
+            CompactionStep::Seal => 0,
         };
         let fits = |bytes: u64| bytes + bytes / 4 <= free_bytes;
         let mut needed_bytes = layers.get(upper).map_or(0, |upper| upper.used_bytes);
@@ -311,19 +301,15 @@ impl ChainCompactor<'_> {
             return Ok(Some(step));
         }
         let needed_mb = (needed_bytes + needed_bytes / 4) >> 20;
-        Err(DisksError::NoSpace(
-            volume.pool,
-            format!("needs {needed_mb} MiB of free space to merge layers"),
-        ))
+        let why = format!("needs {needed_mb} MiB of free space to merge layers");
+        Err(DisksError::NoSpace(volume.pool, why))
     }
 
     async fn compact_chain(&self, chain: &LayerChain) -> Result<bool, DisksError> {
         let volume = chain.volume.clone();
+        let sealed = blocking_io(move || layers::list(&volume, layers::LAYER)).await?;
         // Also true of a QEMU of an older version, which could not settle.
-        if blocking_io(move || layers::list(&volume, layers::LAYER))
-            .await?
-            .is_empty()
-        {
+        if sealed.is_empty() {
             return Ok(true);
         }
         while !self.should_yield() {
@@ -342,17 +328,14 @@ impl ChainCompactor<'_> {
     }
 
     /// The same for a disk that no program has open.
-    async fn compact_offline(&self, paths: &VmPaths, disk: &Disk) -> Result<bool, DisksError> {
-        let volume = paths.volume(disk)?;
-        if !matches!(
-            self.next_step(disk, &paths.layers(disk).await?).await?,
-            Some(CompactionStep::Merge(_))
-        ) {
-            return Ok(blocking_io(move || layers::remove_unused(&volume))
-                .await
-                .map(|()| true)?);
+    async fn compact_offline(&self, disk: &Disk) -> Result<bool, DisksError> {
+        let volume = self.paths.volume(disk)?;
+        let step = self.next_step(disk, &self.paths.layers(disk).await?).await?;
+        if !matches!(step, Some(CompactionStep::Merge(_))) {
+            blocking_io(move || layers::remove_unused(&volume)).await?;
+            return Ok(true);
         }
-        let served = self.disks.programs().daemon.serve(disk, &paths.0, false).await?;
+        let served = self.disks.context.daemon().serve(disk, &self.paths.0, false).await?;
         let shortened = async {
             let (qmp, disk) = (served.monitor(disk).await?, disk.clone());
             self.compact_chain(&LayerChain { qmp, disk, volume }).await

@@ -18,6 +18,7 @@ mod stage;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
+use plasmavmc_core::snapshots::{restore_points, tags_of};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
@@ -37,16 +38,15 @@ use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_kvm::telemetry::ProcessCounters;
 use plasmavmc_storage::content::DiskTools;
-use plasmavmc_storage::replicas::{ReplicaError, StorageDaemon};
-use plasmavmc_types::{Disk, HostId, PoolName, VmId, VmSpec};
+use plasmavmc_storage::replicas::ReplicaError;
+use plasmavmc_types::{Disk, HostId, PoolName, Snapshot, VmId, VmSpec};
 use rustls::ClientConfig;
 
 pub use seal::{SealedDisk, SealedDisks};
 pub use stage::{Staging, UEFI_VARS};
 
 use crate::context::{DiskContext, Machines, StorageError};
-use crate::pools::storage;
-use plasmavmc_store::{Cache, Transaction};
+use plasmavmc_store::Transaction;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DisksError {
@@ -111,17 +111,6 @@ pub struct DiskManager {
 struct VmPaths(VmResources);
 
 impl VmPaths {
-    /// Fails unless the pools of the VM are mounted and answer.
-    async fn resolve(context: &DiskContext, id: VmId, spec: &VmSpec) -> Result<Self, DisksError> {
-        let locations = storage::vm_locations(spec, context.pools());
-        context
-            .storage
-            .check_responsive(&locations)
-            .await
-            .map_err(StorageError::from)?;
-        Ok(Self(context.resolve_paths(id, spec, &spec.own_volumes()).await?))
-    }
-
     fn volume(&self, disk: &Disk) -> Result<PathBuf, PreflightError> {
         Ok(self.0.resolve("disk", &disk.location)?.0.to_owned())
     }
@@ -141,14 +130,30 @@ fn own_disks(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
     spec.disks.iter().filter(|disk| disk.own_volume().is_some())
 }
 
+fn is_part_of(disk: &Disk, snapshot: &Snapshot) -> bool {
+    disk.own_volume()
+        .is_some_and(|volume| snapshot.volumes.contains(&volume))
+}
+
 fn vm_spec(view: &ClusterView, vm: VmId) -> Result<VmSpec, DisksError> {
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
     Ok(record.ok_or(DisksError::VmInTransition)?.value.spec().clone())
 }
 
 impl DiskManager {
-    fn cache(&self) -> &Cache {
-        &self.context.cache
+    fn with_view<T>(&self, reader: impl FnOnce(&ClusterView) -> T) -> T {
+        self.context.cache.read(reader)
+    }
+
+    fn spec(&self, vm: VmId) -> Result<VmSpec, DisksError> {
+        self.with_view(|view| vm_spec(view, vm))
+    }
+
+    /// Fails unless the pools of the VM are mounted and answer.
+    async fn paths(&self, vm: VmId, spec: &VmSpec) -> Result<VmPaths, DisksError> {
+        self.context.check_responsive(spec).await?;
+        let placed = self.context.resolve_paths(vm, spec, &spec.own_volumes()).await?;
+        Ok(VmPaths(placed))
     }
 
     fn machine(&self, vm: VmId) -> Option<Machine> {
@@ -162,21 +167,15 @@ impl DiskManager {
     fn programs(&self) -> DiskTools {
         DiskTools {
             qemu_img: self.context.qemu_img.clone(),
-            daemon: StorageDaemon {
-                user: self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid)),
-                ..StorageDaemon::default()
-            },
+            daemon: self.context.daemon(),
         }
     }
 
     /// Changes whenever a guest on this host uses its disks.
     pub fn guests_storage_bytes(&self) -> u64 {
         let pid = |vm| Some(self.machine(vm)?.state().borrow().pid);
-        let counters = self
-            .running_vms()
-            .into_iter()
-            .filter_map(pid)
-            .filter_map(ProcessCounters::read);
+        let pids = self.running_vms().into_iter().filter_map(pid);
+        let counters = pids.filter_map(ProcessCounters::read);
         counters.map(ProcessCounters::storage_bytes).fold(0, u64::wrapping_add)
     }
 
@@ -200,11 +199,9 @@ impl DiskManager {
     /// The names of the snapshots of a VM that this host has.
     pub async fn snapshots(&self, vm: VmId) -> Result<Vec<String>, DisksError> {
         self.catch_up().await?;
-        let (spec, points) = self
-            .cache()
-            .read(|view| (vm_spec(view, vm), plasmavmc_core::snapshots::restore_points(view, vm)));
+        let (spec, points) = self.with_view(|view| (vm_spec(view, vm), restore_points(view, vm)));
         let (spec, mut snapshots) = (spec?, points.snapshots);
-        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
+        let paths = self.paths(vm, &spec).await?;
         for disk in own_disks(&spec) {
             // A merge may rename a layer at this moment.
             let layers = match paths.layers(disk).await {
@@ -212,20 +209,10 @@ impl DiskManager {
                 Err(_) => paths.layers(disk).await.unwrap_or_default(),
             };
             let tags: BTreeSet<&str> = layers.iter().map(layer_tag).collect();
-            snapshots.retain(|snapshot| {
-                let is_part = disk
-                    .own_volume()
-                    .is_some_and(|volume| snapshot.volumes.contains(&volume));
-                !is_part
-                    || plasmavmc_core::snapshots::tags_of(snapshot)
-                        .iter()
-                        .any(|tag| tags.contains(tag.as_str()))
-            });
+            let has_layer = |snapshot: &Snapshot| tags_of(snapshot).iter().any(|tag| tags.contains(tag.as_str()));
+            snapshots.retain(|snapshot| !is_part_of(disk, snapshot) || has_layer(snapshot));
         }
-        let mut names: Vec<String> = snapshots
-            .into_iter()
-            .map(|snapshot| snapshot.name.to_string())
-            .collect();
+        let mut names: Vec<String> = snapshots.iter().map(|snapshot| snapshot.name.to_string()).collect();
         if let Some(replaced) = points.replaced
             && !self.replaced_dirs(vm, &spec, replaced.job).await?.is_empty()
         {

@@ -22,10 +22,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, vm_spec};
+use super::{DiskManager, DisksError, layer_tag, own_disks};
 
 const CHUNK_BYTES: u64 = 512 * 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+const INTERRUPTED: &str =
+    "the source host needs the disks for another operation, or the destination host stopped reading";
 
 type LayerSender = mpsc::Sender<Result<LayerPiece, Status>>;
 
@@ -34,11 +36,8 @@ impl DiskManager {
         let (disks, (pieces, sent)) = (self.clone(), mpsc::channel(4));
         task::spawn(async move {
             let last = disks.stream_layers(vm, &pieces).await.map(|()| LayerPiece::default());
-            let _ = timeout(
-                CHUNK_TIMEOUT,
-                pieces.send(last.map_err(|error| Status::unavailable(error_chain(&error)))),
-            )
-            .await;
+            let last = last.map_err(|error| Status::unavailable(error_chain(&error)));
+            let _ = timeout(CHUNK_TIMEOUT, pieces.send(last)).await;
         });
         sent
     }
@@ -46,17 +45,11 @@ impl DiskManager {
     async fn stream_layers(&self, vm: VmId, pieces: &LayerSender) -> Result<(), DisksError> {
         // So that no layer is merged meanwhile.
         let lock = self.context.vm_locks.lock(vm).await;
-        let spec = self.cache().read(|view| vm_spec(view, vm))?;
-        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
+        let spec = self.spec(vm)?;
+        let paths = self.paths(vm, &spec).await?;
         if let Some(machine) = self.machine(vm) {
             self.recover_chains(&machine).await?;
         }
-        let interrupted = || {
-            DisksError::Peer(
-                "the source host needs the disks for another operation, or the destination host stopped reading"
-                    .to_owned(),
-            )
-        };
         let disks: Vec<&Disk> = own_disks(&spec).collect();
         for disk in disks {
             for layer in paths.layers(disk).await?.split_off(1).into_iter().rev() {
@@ -69,7 +62,9 @@ impl DiskManager {
                     let (disk, tag) = (disk.name.to_string(), layer_tag(&layer).to_owned());
                     let send = pieces.send(Ok(LayerPiece { disk, tag, data }));
                     let is_sent = matches!(timeout(CHUNK_TIMEOUT, send).await, Ok(Ok(())));
-                    (is_sent && !lock.has_waiters()).then_some(()).ok_or_else(interrupted)?;
+                    if !is_sent || lock.has_waiters() {
+                        return Err(DisksError::Peer(INTERRUPTED.to_owned()));
+                    }
                 }
             }
         }
@@ -89,10 +84,8 @@ pub async fn fetch(
     let call = |mut server: peers::NodeRpcClient| async move { server.fetch_layers(request).await };
     let mut pieces = peers::call(tls, primary, CHUNK_TIMEOUT, call).await.map_err(peer)?;
     let mut next = async || {
-        let piece = timeout(CHUNK_TIMEOUT, pieces.message())
-            .await
-            .unwrap_or(Ok(None))
-            .map_err(peer)?;
+        let piece = timeout(CHUNK_TIMEOUT, pieces.message()).await;
+        let piece = piece.unwrap_or(Ok(None)).map_err(peer)?;
         piece.ok_or_else(|| peer(Status::unavailable("the transfer was interrupted")))
     };
     let mut piece = next().await?;

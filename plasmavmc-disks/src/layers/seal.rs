@@ -12,8 +12,8 @@ use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_off;
 use plasmavmc_kvm::argv::VolumeLayer;
-use plasmavmc_kvm::images::display_size;
-use plasmavmc_kvm::layers::{LayerChain, blocking_io, commit_seals, seal_offline};
+use plasmavmc_kvm::images::{QemuImg, display_size};
+use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io, commit_seals, seal_offline};
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_proto::node::SealReplicaRequest;
@@ -42,6 +42,21 @@ pub struct SealedDisks {
     /// By name.
     pub disks: BTreeMap<String, SealedDisk>,
     paths: VmPaths,
+}
+
+impl SealedDisks {
+    /// In bytes, by name.
+    pub fn sizes(&self) -> BTreeMap<String, u64> {
+        let disks = self.disks.iter();
+        disks.map(|(name, disk)| (name.clone(), disk.size_bytes)).collect()
+    }
+
+    /// Tells users which of these disks were not sealed.
+    pub fn omissions<'a>(&self, disks: impl Iterator<Item = &'a Disk>) -> Vec<String> {
+        let omitted = disks.filter(|disk| !self.disks.contains_key(disk.name.as_str()));
+        let note = |disk: &Disk| format!("disk {} is not included", disk.name);
+        omitted.map(note).collect()
+    }
 }
 
 #[derive(Debug)]
@@ -85,21 +100,15 @@ impl DiskManager {
         let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.restore_points.is_none());
         self.change(|view| Ok(snapshots::edit(view, vm, |_| ()).filter(|_| is_first(view))))
             .await?;
-        let (spec, made, is_off) = self.cache().read(|view| {
+        let (spec, made, is_off) = self.with_view(|view| {
             let vm_disks = self.local_disks(view, vm)?;
-            Ok::<_, DisksError>((
-                vm_disks.record.value.spec().clone(),
-                vm_disks.disks(),
-                vm_disks.is_off(),
-            ))
+            let spec = vm_disks.record.value.spec().clone();
+            Ok::<_, DisksError>((spec, vm_disks.disks(), vm_disks.is_off()))
         })?;
-        let paths = VmPaths::resolve(&self.context, vm, &spec).await?;
+        let paths = self.paths(vm, &spec).await?;
         let at_ms = wall_ms();
         let (consistency, on_replicas) = match is_off {
-            true => (
-                Consistency::Off,
-                self.seal_offline(vm, job, &paths, with_replicas).await?,
-            ),
+            true => self.seal_offline(vm, job, &paths, with_replicas).await?,
             false => self.seal_running(vm, job, (&paths, &made), with_replicas).await?,
         };
         let mut disks = BTreeMap::new();
@@ -108,14 +117,12 @@ impl DiskManager {
             let sealed = layers.first().filter(|layer| layer_tag(layer) == snapshots::tag(job));
             let path = sealed.ok_or(DisksError::VmInTransition)?.path.clone();
             let size_bytes = blocking_io(move || display_size(&path)).await?;
-            disks.insert(
-                disk.name.to_string(),
-                SealedDisk {
-                    disk,
-                    size_bytes,
-                    layers,
-                },
-            );
+            let sealed = SealedDisk {
+                disk,
+                size_bytes,
+                layers,
+            };
+            disks.insert(sealed.disk.name.to_string(), sealed);
         }
         Ok(SealedDisks {
             consistency,
@@ -127,14 +134,14 @@ impl DiskManager {
         })
     }
 
-    /// Returns whether the replicas were sealed, too.
+    /// Also returns whether the replicas were sealed.
     async fn seal_offline(
         &self,
         vm: VmId,
         job: OperationId,
         paths: &VmPaths,
         with_replicas: bool,
-    ) -> Result<bool, DisksError> {
+    ) -> Result<(Consistency, bool), DisksError> {
         let while_off = |view: &ClusterView| {
             let vm_disks = self.local_disks(view, vm)?;
             let write = vm_disks.edit(|points| points.sealing = Some(job));
@@ -145,7 +152,7 @@ impl DiskManager {
         };
         // With a shared pool, the VM could start on another host.
         self.change(while_off).await?;
-        let (disks, is_clean) = self.cache().read(|view| {
+        let (disks, is_clean) = self.with_view(|view| {
             let is_clean = ReplicaSet::of(view, vm).is_some_and(|replica_set| replica_set.replicas.value.clean);
             (VmDisks::resolve(view, vm).map(|vm_disks| vm_disks.disks()), is_clean)
         });
@@ -157,15 +164,13 @@ impl DiskManager {
         let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.in_sync_replicas(vm)).await;
         self.change(|view| Ok(snapshots::edit(view, vm, |points| points.sealing = None)))
             .await?;
-        Ok(on_replicas)
+        Ok((Consistency::Off, on_replicas))
     }
 
     /// The machine of a VM, if it is the one that the cluster knows, and its guest has begun and not ended.
     pub(super) fn steady_machine(&self, vm: VmId) -> Option<Machine> {
         let machine = self.machine(vm)?;
-        let attempt = self
-            .cache()
-            .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.attempt));
+        let attempt = self.with_view(|view| Some(view.vms.get(&vm)?.current_status()?.value.attempt));
         let state = machine.state().borrow().clone();
         let is_steady = matches!(state.phase, QemuPhase::Running | QemuPhase::Paused(_)) && !state.frozen;
         (is_steady && attempt == Some(machine.key().attempt)).then_some(machine)
@@ -185,7 +190,7 @@ impl DiskManager {
             // As QEMU has it. A disk that waits for a restart to be added or changed cannot be sealed with the others.
             let disk = own_disks(&runs).find(|disk| (&disk.name, &disk.location) == (&desired.name, &desired.location));
             let disk = disk
-                .ok_or_else(|| plasmavmc_kvm::layers::LayerError::ChainMismatch(desired.name.clone()))?
+                .ok_or_else(|| LayerError::ChainMismatch(desired.name.clone()))?
                 .clone();
             let (qmp, volume) = (qmp.clone(), paths.volume(desired)?);
             Ok(LayerChain { qmp, disk, volume })
@@ -237,7 +242,7 @@ impl DiskManager {
     }
 
     fn in_sync_replicas(&self, vm: VmId) -> InSyncReplicas {
-        self.cache().read(|view| {
+        self.with_view(|view| {
             let Some(replica_set) = ReplicaSet::of(view, vm) else {
                 return Vec::new();
             };
@@ -289,7 +294,7 @@ impl DiskManager {
         let seals = task::spawn(async move {
             let _lock = disks.context.vm_locks.lock(vm).await;
             disks.catch_up().await?;
-            let spec = disks.cache().read(|view| {
+            let spec = disks.with_view(|view| {
                 let replica_set = ReplicaSet::of(view, vm)
                     .filter(|replica_set| replica_set.primary() != disks.host && replica_set.is_in_sync(disks.host));
                 let is_open = snapshots::disk_jobs(view, vm).any(|(open, _)| open.id == job);
@@ -298,10 +303,8 @@ impl DiskManager {
                     .ok_or(DisksError::VmInTransition)
                     .and_then(|_| vm_spec(view, vm))
             })?;
-            let (paths, tag) = (
-                VmPaths::resolve(&disks.context, vm, &spec).await?,
-                snapshots::replica_tag(job),
-            );
+            let paths = disks.paths(vm, &spec).await?;
+            let tag = snapshots::replica_tag(job);
             let qemu_img = &disks.context.qemu_img;
             for disk in own_disks(&spec) {
                 match disks.replica_chain(vm, &spec, &paths, disk).await? {
@@ -331,11 +334,8 @@ impl DiskManager {
             let path = &layers.first().ok_or(DisksError::VmInTransition)?.path;
             let (placed, programs) = (sealed.paths.0.with_files(&disk.location, path, layers), &programs);
             opens.push(async move {
-                Ok((
-                    name.clone(),
-                    programs.read(disk, &placed, newest).await?,
-                    newest.is_some(),
-                ))
+                let reader = programs.read(disk, &placed, newest).await?;
+                Ok((name.clone(), reader, newest.is_some()))
             });
         }
         try_join_all(opens).await
@@ -343,11 +343,7 @@ impl DiskManager {
 }
 
 /// Seals one disk that a program has open.
-pub(super) async fn seal_one(
-    chain: &LayerChain,
-    qemu_img: &plasmavmc_kvm::images::QemuImg,
-    tag: &str,
-) -> Result<(), DisksError> {
+pub(super) async fn seal_one(chain: &LayerChain, qemu_img: &QemuImg, tag: &str) -> Result<(), DisksError> {
     let prepared = chain.prepare_seal(qemu_img, tag).await?;
     Ok(commit_seals(&chain.qmp, vec![prepared]).await?)
 }

@@ -24,9 +24,8 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
 
 use super::replaced::REPLACED;
-use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks, replaced, vm_spec};
+use super::{DiskManager, DisksError, is_part_of, layer_tag, own_disks, replaced, vm_spec};
 use crate::context::{StorageError, tpm_state_name};
-use crate::images::ImageCopyError;
 
 /// The name of the UEFI variables among the firmware state files of a VM.
 pub const UEFI_VARS: &str = "uefi-vars";
@@ -67,12 +66,8 @@ impl DiskManager {
             if let Some(vars) = find(Volume::uefi_vars_file(vm)) {
                 files.insert(UEFI_VARS.to_owned(), fs::read(vars)?);
             }
-            for entry in find(tpm_state_name(vm))
-                .map(fs::read_dir)
-                .transpose()?
-                .into_iter()
-                .flatten()
-            {
+            let tpm_state = find(tpm_state_name(vm)).map(fs::read_dir).transpose()?;
+            for entry in tpm_state.into_iter().flatten() {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type()?.is_file() && !name.starts_with('.') {
@@ -86,29 +81,14 @@ impl DiskManager {
 
     /// Fails if one of these pools would be nearly full with so many more bytes.
     pub(super) async fn check_space(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
-        for (pool, place) in self
-            .context
-            .pools()
-            .locations()
-            .filter(|(pool, _)| pools.contains(*pool))
-        {
+        let locations = self.context.pools().locations();
+        for (pool, place) in locations.filter(|(pool, _)| pools.contains(*pool)) {
             let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
             if let Some(why) = space.and_then(|space| disk_space::check_replica_space(space, more_bytes)) {
                 return Err(DisksError::NoSpace(pool.clone(), why));
             }
         }
         Ok(())
-    }
-
-    /// Brings the images that a VM needs to this host.
-    pub async fn fetch_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
-        loop {
-            // Each call waits for some seconds.
-            match self.context.ensure_images(spec).await {
-                Err(StorageError::ImageCopy(ImageCopyError::InProgress { .. })) => {}
-                provided => return Ok(provided?),
-            }
-        }
     }
 
     /// Creates empty files for the selected disks. `data_bytes` is how much will be written, if known.
@@ -119,20 +99,15 @@ impl DiskManager {
         is_selected: impl Fn(&Disk) -> bool,
         data_bytes: u64,
     ) -> Result<Staging, DisksError> {
-        let (place, pools) = (VmPaths::resolve(&self.context, vm, spec).await?, spec.own_pools());
+        let (place, pools) = (self.paths(vm, spec).await?, spec.own_pools());
         // It is not known how the data is spread over several pools.
         self.check_space(&pools, if pools.len() == 1 { data_bytes } else { 0 })
             .await?;
-        self.fetch_images(spec).await?;
+        self.context.fetch_images(spec).await?;
         let known = std::sync::Arc::clone(&self.context.pools);
-        blocking_io(move || {
-            pools
-                .iter()
-                .try_for_each(|pool| known.ensure_id(pool))
-                .map_err(io::Error::other)
-        })
-        .await?;
-        let is_new = self.cache().read(|view| !view.vms.contains_key(&vm));
+        let ensure_ids = move || pools.iter().try_for_each(|pool| known.ensure_id(pool));
+        blocking_io(move || ensure_ids().map_err(io::Error::other)).await?;
+        let is_new = self.with_view(|view| !view.vms.contains_key(&vm));
         let (tag, mut writers) = (snapshots::tag(job), BTreeMap::new());
         let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_selected(disk)).collect();
         for disk in disks {
@@ -140,9 +115,8 @@ impl DiskManager {
             if is_new && tokio::fs::try_exists(&volume).await? {
                 return Err(DisksError::Exists(volume));
             }
-            let placed = place
-                .0
-                .with_files(&disk.location, &layers::sibling_path(&volume, NEXT, &tag), &[]);
+            let next = layers::sibling_path(&volume, NEXT, &tag);
+            let placed = place.0.with_files(&disk.location, &next, &[]);
             writers.insert(disk.name.to_string(), self.programs().create(disk, &placed).await?);
         }
         Ok(Staging {
@@ -163,23 +137,17 @@ impl DiskManager {
         snapshot: &Snapshot,
     ) -> Result<Vec<String>, DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
-        let (spec, here) = self.cache().read(|view| (vm_spec(view, vm), view.host_name(self.host)));
+        let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let (spec, tags) = (spec?, snapshots::tags_of(snapshot));
-        let place = VmPaths::resolve(&self.context, vm, &spec).await?;
-        let is_part = |disk: &&Disk| {
-            disk.own_volume()
-                .is_some_and(|volume| snapshot.volumes.contains(&volume))
-        };
-        let (parts, newer): (Vec<&Disk>, Vec<&Disk>) = own_disks(&spec).partition(is_part);
+        let place = self.paths(vm, &spec).await?;
+        let (parts, newer): (Vec<&Disk>, Vec<&Disk>) = own_disks(&spec).partition(|disk| is_part_of(disk, snapshot));
         for disk in parts {
             let mut layers = place.layers(disk).await?.into_iter();
             let layer = layers.find(|layer| tags.iter().any(|tag| tag == layer_tag(layer)));
             let (here, name) = (here.clone(), disk.name.to_string());
             let layer = layer.ok_or(DisksError::NoLayer { here, disk: name })?.path;
-            let (next, sealed) = (
-                layers::sibling_path(&place.volume(disk)?, NEXT, &snapshots::tag(job)),
-                layer.clone(),
-            );
+            let next = layers::sibling_path(&place.volume(disk)?, NEXT, &snapshots::tag(job));
+            let sealed = layer.clone();
             let size_bytes = blocking_io(move || display_size(&sealed)).await?;
             self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
         }
@@ -201,14 +169,14 @@ impl DiskManager {
     /// Prepares the files that the last restore or revert has replaced.
     pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: &ReplacedDisks) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
-        let (spec, here) = self.cache().read(|view| (vm_spec(view, vm), view.host_name(self.host)));
+        let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let spec = spec?;
-        VmPaths::resolve(&self.context, vm, &spec).await?;
+        self.paths(vm, &spec).await?;
         let (kept, tag) = (self.replaced_dirs(vm, &spec, undone.job).await?, snapshots::tag(job));
         if kept.is_empty() {
             if let Some(host) = undone.host.filter(|host| *host != self.host) {
                 return Err(DisksError::ReplacedElsewhere(
-                    self.cache().read(|view| view.host_name(host)),
+                    self.with_view(|view| view.host_name(host)),
                 ));
             }
             let disk = own_disks(&spec)
@@ -224,22 +192,20 @@ impl DiskManager {
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
         self.catch_up().await?;
-        let Some(job) = self.cache().read(|view| self.pending_replacement(view, vm)) else {
+        let Some(job) = self.with_view(|view| self.pending_replacement(view, vm)) else {
             return Ok(());
         };
-        let spec = self.cache().read(|view| vm_spec(view, vm))?;
-        let place = VmPaths::resolve(&self.context, vm, &spec).await?;
+        let spec = self.spec(vm)?;
+        let place = self.paths(vm, &spec).await?;
         let volumes: Vec<PathBuf> = own_disks(&spec)
             .map(|disk| place.volume(disk))
             .collect::<Result<_, _>>()?;
         let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), snapshots::tag(job));
         blocking_io(move || {
+            let suffix = format!("{NEXT}{tag}");
             for pool in pools {
                 for (next, _) in list_staged(&pool)? {
-                    if let Some(name) = next
-                        .to_str()
-                        .and_then(|next| next.strip_suffix(&format!("{NEXT}{tag}")))
-                    {
+                    if let Some(name) = next.to_str().and_then(|next| next.strip_suffix(&suffix)) {
                         replaced::replace(&next, Path::new(name), &replaced::directory(&pool, vm, &tag))?;
                     }
                 }
@@ -265,17 +231,13 @@ impl DiskManager {
     pub async fn sweep(&self) {
         for (_, place) in self.context.pools().locations() {
             let swept = async {
-                self.context
-                    .storage
-                    .check_responsive(std::slice::from_ref(&place))
-                    .await
-                    .map_err(StorageError::from)?;
+                self.context.storage.space(&place).await.map_err(StorageError::from)?;
                 let directory = place.directory.clone();
                 let mut staged = blocking_io(move || list_staged(&directory)).await?;
                 if !staged.is_empty() {
                     // After listing the files: a job is stored before it creates a file.
                     self.catch_up().await?;
-                    let needed = self.cache().read(needed_tags);
+                    let needed = self.with_view(needed_tags);
                     staged.retain(|(_, tag)| !needed.contains(tag));
                 }
                 let remove = |path: &Path| {
@@ -294,28 +256,17 @@ impl DiskManager {
     }
 }
 
+/// The tags of the jobs that are open, that have committed a replacement, or whose replaced files are kept.
 pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
     let open = view
         .unfinished_operations()
-        .filter(|it| matches!(it.task, Task::Disks { .. }))
-        .map(|it| it.id);
-    let committed = view
-        .vms
-        .values()
-        .filter_map(|vm| vm.restore_points.as_ref()?.value.replacing);
-    open.chain(committed)
-        .chain(kept_replacements(view))
-        .map(snapshots::tag)
-        .collect()
-}
-
-/// The jobs whose replaced files are kept.
-fn kept_replacements(view: &ClusterView) -> BTreeSet<OperationId> {
-    let kept = view
-        .vms
-        .values()
-        .filter_map(|vm| vm.restore_points.as_ref()?.value.replaced.as_ref());
-    kept.map(|replaced| replaced.job).collect()
+        .filter(|it| matches!(it.task, Task::Disks { .. }));
+    let mut jobs: Vec<OperationId> = open.map(|it| it.id).collect();
+    for points in view.vms.values().filter_map(|vm| vm.restore_points.as_ref()) {
+        jobs.extend(points.value.replacing);
+        jobs.extend(points.value.replaced.as_ref().map(|replaced| replaced.job));
+    }
+    jobs.into_iter().map(snapshots::tag).collect()
 }
 
 /// The prepared and the replaced files in a pool, with the tags of their jobs.
@@ -328,10 +279,9 @@ fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
         let tag = [NEXT, REPLACED]
             .iter()
             .find_map(|kind| name.split_once(kind)?.1.split('.').next());
-        found.extend(
-            tag.filter(|tag| layers::is_tag(tag))
-                .map(|tag| (path.clone(), tag.to_owned())),
-        );
+        if let Some(tag) = tag.filter(|tag| layers::is_tag(tag)) {
+            found.push((path.clone(), tag.to_owned()));
+        }
     }
     Ok(found)
 }
@@ -343,10 +293,9 @@ impl Staging {
             self.unchecked_bytes = 0;
             self.disks.check_space(&self.spec.own_pools(), 0).await?;
         }
-        let writer = self
-            .writers
-            .get_mut(disk)
-            .ok_or_else(|| DisksError::NoDisk(disk.to_owned()))?;
+        let Some(writer) = self.writers.get_mut(disk) else {
+            return Err(DisksError::NoDisk(disk.to_owned()));
+        };
         Ok(writer.write(start, data).await?)
     }
 
@@ -363,11 +312,10 @@ impl Staging {
         let written = blocking_io(move || {
             for (name, data) in files {
                 let path = match name.strip_prefix(TPM_PREFIX).filter(|name| !name.contains('/')) {
-                    Some(name) => DirBuilder::new()
-                        .recursive(true)
-                        .mode(0o700)
-                        .create(&tpm)
-                        .map(|()| tpm.join(name))?,
+                    Some(name) => {
+                        DirBuilder::new().recursive(true).mode(0o700).create(&tpm)?;
+                        tpm.join(name)
+                    }
                     None if name == UEFI_VARS => vars.clone(),
                     None => continue,
                 };

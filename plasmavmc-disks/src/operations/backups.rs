@@ -21,23 +21,14 @@ const STEADY_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
     let (backend, disks) = (job.backend(), &job.disks);
     let repository = targets::repository(backend, target)?;
-    let last = backend
-        .cache
-        .read(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
+    let last = job.with_view(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
     job.step("taking a snapshot", 0);
     // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.
-    let _ = timeout(
-        STEADY_TIMEOUT,
-        backend.wait_for(|view| snapshots::is_steady(view, vm).then_some(())),
-    )
-    .await;
+    let steady = backend.wait_for(|view| snapshots::is_steady(view, vm).then_some(()));
+    let _ = timeout(STEADY_TIMEOUT, steady).await;
     let sealed = disks.seal(vm, job.id, false).await?;
     let mut files = disks.firmware_state_files(vm, &sealed.spec).await?;
-    files.extend(
-        backend
-            .cache
-            .read(|view| settings::metadata_files(view, vm, &sealed.spec))?,
-    );
+    files.extend(job.with_view(|view| settings::metadata_files(view, vm, &sealed.spec))?);
     let new = describe(vm, &sealed, plan, last.as_ref());
     job.step(format!("opening backup target {target}"), 0);
     // A backup must not rely on data that pruning is about to delete.
@@ -56,16 +47,10 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     job.step(format!("uploading disks to {target}"), read_bytes);
     for (name, data) in files {
-        writer
-            .send(&WorkerFrame::File(name), &data)
-            .await
-            .map_err(repository_error)?;
+        send(&mut writer, WorkerFrame::File(name), &data).await?;
     }
     for (name, reader, is_incremental) in readers {
-        writer
-            .send(&WorkerFrame::Disk { name, is_incremental }, &[])
-            .await
-            .map_err(repository_error)?;
+        send(&mut writer, WorkerFrame::Disk { name, is_incremental }, &[]).await?;
         send_blocks(job, reader, &mut writer).await?;
     }
     let backup = writer.finish().await.map_err(repository_error)?;
@@ -83,9 +68,7 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     })
     .await?;
     expire(job, vm, target, plan).await?;
-    let problem = backend
-        .cache
-        .read(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
+    let problem = job.with_view(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
     Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
 }
 
@@ -96,11 +79,7 @@ fn describe(vm: VmId, sealed: &SealedDisks, plan: Option<&ShortName>, last: Opti
         plan: plan.cloned(),
         consistency: sealed.consistency.as_str().to_owned(),
         created_at_ms: sealed.at_ms,
-        sizes: sealed
-            .disks
-            .iter()
-            .map(|(name, disk)| (name.clone(), disk.size_bytes))
-            .collect(),
+        sizes: sealed.sizes(),
         parent: last.map(|last| last.id.clone()),
     }
 }
@@ -117,18 +96,17 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: Stri
     let (id, added) = (&backup.id[..SHORT_ID_LEN], format_mib(backup.added_bytes));
     let mut messages = vec![format!("backup {id}: {} read, {added} added", format_mib(read_bytes))];
     messages.push(sealed.consistency.description().to_owned());
-    let others = sealed
-        .spec
-        .disks
-        .iter()
-        .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    messages.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
+    messages.extend(sealed.omissions(sealed.spec.disks.iter()));
     if !problem.is_empty() {
         messages.push(format!(
             "the backup might not be restorable because the target has a problem: {problem}"
         ));
     }
     messages.join("; ")
+}
+
+async fn send(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) -> Result<(), ApiError> {
+    writer.send(&frame, data).await.map_err(repository_error)
 }
 
 /// Throttled only while guests on this host use their disks.
@@ -138,10 +116,7 @@ async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupW
     while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
         let next_at = began + backups::min_block_time(began.elapsed(), disks.backup_percent());
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
-        writer
-            .send(&WorkerFrame::Block(start), data)
-            .await
-            .map_err(repository_error)?;
+        send(writer, WorkerFrame::Block(start), data).await?;
         job.advance(block.len());
         let before = std::mem::replace(&mut used_bytes, disks.guests_storage_bytes());
         if used_bytes != before {
@@ -153,29 +128,17 @@ async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupW
 }
 
 async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
-    let expiry = job.backend().cache.read(|view| {
+    let expiry = job.with_view(|view| {
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
-        let keep = view
-            .backup_plans
-            .get(&plan)
-            .filter(|_| !target.is_append_only)?
-            .value
-            .keep;
-        Some((target.repository.clone(), Ask::Expire { vm, plan, keep }))
+        let keep = view.backup_plans.get(&plan)?.value.keep;
+        (!target.is_append_only).then(|| (target.repository.clone(), Ask::Expire { vm, plan, keep }))
     });
     let Some((repository, request)) = expiry else {
         return Ok(());
     };
     job.step("deleting expired backups", 0);
-    let expired = async {
-        BackupWorker::start(&repository, request)
-            .await
-            .map_err(repository_error)?
-            .wait_done()
-            .await
-            .map_err(repository_error)
-    };
-    expired.await.map_err(|error| {
+    let expired = BackupWorker::run(&repository, request).await;
+    expired.map_err(repository_error).map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
         rejection_error(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
     })

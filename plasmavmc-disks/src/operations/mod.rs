@@ -59,6 +59,10 @@ impl DiskJob {
         &self.backend
     }
 
+    fn with_view<T>(&self, reader: impl FnOnce(&ClusterView) -> T) -> T {
+        self.backend.cache.read(reader)
+    }
+
     pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
         self.running.reporter.step(step, total_bytes);
     }
@@ -137,10 +141,8 @@ pub async fn run_scheduler(backend: Backend) {
         if let Err(error) = start_due_job(backend).await {
             tracing::debug!(%error, "failed to start a scheduled operation");
         }
-        for vm in backend
-            .cache
-            .read(|view| plans::expired_vms(view, backend.host, wall_ms()))
-        {
+        let expired_vms = |view: &ClusterView| plans::expired_vms(view, backend.host, wall_ms());
+        for vm in backend.cache.read(expired_vms) {
             if let Err(error) = request_vm_action(backend, vm, OperationKind::Delete, None).await {
                 tracing::debug!(%vm, %error, "deletion of a temporary VM postponed");
             }
@@ -191,6 +193,11 @@ async fn execute(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
         Task::Repository { target, work } => repository::maintain(job, target, *work).await,
         _ => Err(interrupted().into()),
     }
+}
+
+fn with_notes(outcome: &str, notes: impl IntoIterator<Item = String>) -> String {
+    let parts: Vec<String> = std::iter::once(outcome.to_owned()).chain(notes).collect();
+    parts.join("; ")
 }
 
 pub fn repository_error(error: BackupError) -> ApiError {

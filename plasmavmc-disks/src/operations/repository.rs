@@ -11,50 +11,30 @@ use plasmavmc_types::{BackupTarget, RepositoryTask, ShortName};
 use super::{DiskJob, repository_error};
 
 pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, ApiError> {
-    let (request, step, done, problem_prefix) = match work {
-        RepositoryTask::Prune => (
-            WorkerRequest::Prune,
-            "pruning unused data",
-            "unused data pruned",
-            "its pruning",
-        ),
+    let (request, done, problem_prefix) = match work {
+        RepositoryTask::Prune => (WorkerRequest::Prune, "unused data pruned", "its pruning"),
         RepositoryTask::Check { reads_data } => {
             let (done, problem_prefix) = match reads_data {
                 true => ("no errors found", "its "),
                 false => ("no errors found in the metadata; the data was not read", "its check"),
             };
-            (
-                WorkerRequest::Check { reads_data },
-                "checking the repository",
-                done,
-                problem_prefix,
-            )
+            (WorkerRequest::Check { reads_data }, done, problem_prefix)
         }
         RepositoryTask::WeeklyCheck => {
             let (part, parts) = (backups::part_to_check(wall_ms()), backups::CHECK_PARTS);
             let done = "no errors found in the metadata or the sampled data";
-            (
-                WorkerRequest::CheckPart { part, parts },
-                "checking the repository",
-                done,
-                "its check",
-            )
+            (WorkerRequest::CheckPart { part, parts }, done, "its check")
         }
     };
-    job.step(step, 0);
+    match work {
+        RepositoryTask::Prune => job.step("pruning unused data", 0),
+        RepositoryTask::Check { .. } | RepositoryTask::WeeklyCheck => job.step("checking the repository", 0),
+    }
     job.backend().catch_up().await?;
-    if work == RepositoryTask::Prune
-        && job
-            .backend()
-            .cache
-            .read(|view| backups::is_backup_running(view, target))
-    {
+    if work == RepositoryTask::Prune && job.with_view(|view| backups::is_backup_running(view, target)) {
         return Ok("postponed because a backup is in progress".to_owned());
     }
-    BackupWorker::start(&repository(job.backend(), target)?, request)
-        .await
-        .map_err(repository_error)?
-        .wait_done()
+    BackupWorker::run(&repository(job.backend(), target)?, request)
         .await
         .map_err(repository_error)?;
     // A problem found by a check is cleared only by a check that is at least as thorough.

@@ -15,7 +15,7 @@ use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_storage::backups::{BackupError, BackupWorker, WorkerFrame, WorkerRequest};
+use plasmavmc_storage::backups::{BackupWorker, WorkerFrame, WorkerRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{
@@ -24,7 +24,7 @@ use plasmavmc_types::{
 };
 use tokio::time::timeout;
 
-use super::{DiskJob, repository_error, request_as_admin, request_vm_action};
+use super::{DiskJob, repository_error, request_as_admin, request_vm_action, with_notes};
 use crate::layers::{DisksError, Staging};
 
 /// From a forced stop until the replica record shows that the VM is off.
@@ -35,12 +35,9 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
 async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(BackupWorker, BackupManifest), ApiError> {
     let id = id.to_owned();
-    let mut reader = BackupWorker::start(
-        &targets::repository(backend, target)?,
-        WorkerRequest::Read { id, with_disks: true },
-    )
-    .await
-    .map_err(repository_error)?;
+    let repository = targets::repository(backend, target)?;
+    let started = BackupWorker::start(&repository, WorkerRequest::Read { id, with_disks: true });
+    let mut reader = started.await.map_err(repository_error)?;
     let mut saved = reader.read_manifest().await.map_err(repository_error)?;
     saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
     Ok((reader, saved))
@@ -70,10 +67,8 @@ async fn stage(
 ) -> Result<(), ApiError> {
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
     let mut staging: Staging = job.disks.stage(vm, job.id, is_saved, saved.backup.data_bytes).await?;
-    job.step(
-        format!("reading backup {}", &saved.backup.id[..SHORT_ID_LEN]),
-        saved.backup.data_bytes,
-    );
+    let id = &saved.backup.id[..SHORT_ID_LEN];
+    job.step(format!("reading backup {id}"), saved.backup.data_bytes);
     let mut disk = String::new();
     loop {
         match reader.receive().await.map_err(repository_error)? {
@@ -83,18 +78,14 @@ async fn stage(
                 job.advance(data.len());
             }
             (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
-            (other, _) => {
-                return Err(repository_error(BackupError::Worker(format!(
-                    "unexpected message {other:?}"
-                ))));
-            }
+            (other, _) => return Err(repository_error(other.unexpected())),
         }
     }
 }
 
 pub async fn restore_in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup).await?;
-    let spec = job.backend().cache.read(|view| {
+    let spec = job.with_view(|view| {
         let vm_disks = VmDisks::resolve(view, vm)?;
         check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
@@ -104,7 +95,7 @@ pub async fn restore_in_place(job: &DiskJob, vm: VmId, target: &ShortName, backu
         .writable_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
     let newer = newer.map(|disk| format!("disk {} is not in the backup and was left unchanged", disk.name));
-    Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
+    Ok(with_notes(&started, newer))
 }
 
 /// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
@@ -139,9 +130,7 @@ pub async fn replace_disks(
             Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
         };
         let replaced = replaced.await;
-        let is_noted = backend
-            .cache
-            .read(|view| snapshots::restore_points(view, vm).stopped_by == Some(id));
+        let is_noted = operation.with_view(|view| snapshots::restore_points(view, vm).stopped_by == Some(id));
         match is_noted {
             true => replaced
                 .and(restart_vm(backend, vm, id).await)
@@ -152,7 +141,7 @@ pub async fn replace_disks(
     let started = replaces
         .await
         .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
-    let name = job.backend().cache.read(|view| view.vm_name(vm));
+    let name = job.with_view(|view| view.vm_name(vm));
     Ok(format!(
         "{started}; to undo this within a day, revert {name} to snapshot {}",
         ReplacedDisks::NAME
@@ -182,22 +171,15 @@ pub async fn create_vm(
     predecessor: Option<&Predecessor>,
     record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
-    let (backend, vm) = (job.backend(), job.backend().cache.read(&record)?.id());
-    job.commit(|view| {
-        Ok(restored::create(
-            view,
-            record(view)?,
-            (backend.host, job.id),
-            predecessor,
-        )?)
-    })
-    .await?;
+    let (backend, vm) = (job.backend(), job.with_view(&record)?.id());
+    let staged_by = (backend.host, job.id);
+    job.commit(|view| Ok(restored::create(view, record(view)?, staged_by, predecessor)?))
+        .await?;
     job.disks.finish_replacement(vm).await?;
     if start {
-        request_vm_action(backend, vm, OperationKind::Start, None).await
-    } else {
-        Ok(())
+        request_vm_action(backend, vm, OperationKind::Start, None).await?;
     }
+    Ok(())
 }
 
 /// Makes a VM from a backup. Returns what is different about it.
@@ -211,7 +193,7 @@ async fn recreate(
     let (with_images, _) = backend.cache.read(|view| vm.record(view, saved))?;
     backend.read_with_heartbeats(|view, heard| restored::choose_host(view, heard, &with_images, Some(backend.host)))?;
     // The only host with an image may be dead. A backup has all data of its disks.
-    vm.uses_images = job.disks.fetch_images(with_images.spec()).await.is_ok();
+    vm.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
     let (first, notes) = backend.cache.read(|view| vm.record(view, saved))?;
     stage(job, opened, (vm.id, first.spec())).await?;
     if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
@@ -240,19 +222,13 @@ pub async fn restore_as_new_vm(
     } else {
         RestoreMode::Copy
     };
-    let predecessor = succeeds.then(|| job.backend().cache.read(|view| Predecessor::of(view, saved.backup.vm)));
+    let predecessor = succeeds.then(|| job.with_view(|view| Predecessor::of(view, saved.backup.vm)));
     let new = VmRestore::new(vm, purpose).with_predecessor(predecessor.as_ref());
-    let mut messages = recreate(job, (reader, &saved), new, start).await?;
-    messages.insert(
-        0,
-        if start {
-            "the VM is starting"
-        } else {
-            "the VM remains stopped"
-        }
-        .to_owned(),
-    );
-    Ok(messages.join("; "))
+    let notes = recreate(job, (reader, &saved), new, start).await?;
+    match start {
+        true => Ok(with_notes("the VM is starting", notes)),
+        false => Ok(with_notes("the VM remains stopped", notes)),
+    }
 }
 
 pub async fn restore_as_temporary_vm(
@@ -261,12 +237,9 @@ pub async fn restore_as_temporary_vm(
     (target, backup): (&ShortName, &str),
 ) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup).await?;
-    let mut messages = recreate(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
-    messages.insert(
-        0,
-        "the VM is starting without a network and will be deleted after a day".to_owned(),
-    );
-    Ok(messages.join("; "))
+    let notes = recreate(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
+    let outcome = "the VM is starting without a network and will be deleted after a day";
+    Ok(with_notes(outcome, notes))
 }
 
 /// The VM of the test is deleted once the job has ended, however it ends.
@@ -282,13 +255,8 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
     let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN]))?;
-    recreate(
-        job,
-        (reader, &saved),
-        VmRestore::new((copy, &name), RestoreMode::Test),
-        true,
-    )
-    .await?;
+    let new = VmRestore::new((copy, &name), RestoreMode::Test);
+    recreate(job, (reader, &saved), new, true).await?;
     job.step(format!("booting the backup as VM {name} without a network"), 0);
     let outcome = |view: &ClusterView| {
         let Some(known) = view.vms.get(&copy) else {

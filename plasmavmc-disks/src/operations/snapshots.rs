@@ -5,23 +5,20 @@ use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ShortName, Snapshot, VmId};
 
-use super::DiskJob;
 use super::restore::replace_disks;
+use super::{DiskJob, with_notes};
 
 pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
     job.step("taking a snapshot", 0);
     let sealed = job.disks.seal(vm, job.id, true).await?;
+    let volumes = sealed.disks.values().filter_map(|sealed| sealed.disk.own_volume());
     let snapshot = Snapshot {
         name: name.clone(),
         description: description.to_owned(),
         job: job.id,
         created_at_ms: sealed.at_ms,
         consistency: sealed.consistency,
-        volumes: sealed
-            .disks
-            .values()
-            .filter_map(|sealed| sealed.disk.own_volume())
-            .collect(),
+        volumes: volumes.collect(),
         on_replicas: sealed.on_replicas,
         hosts: [job.backend().host].into(),
     };
@@ -35,24 +32,16 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
     if sealed.spec.is_replicated() && !sealed.on_replicas {
         messages.push("no replica was in sync, so only this host has the snapshot".to_owned());
     }
-    let others = sealed
-        .spec
-        .writable_disks()
-        .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    messages.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
+    messages.extend(sealed.omissions(sealed.spec.writable_disks()));
     Ok(messages.join("; "))
 }
 
 pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
-    if let Some(replaced) = job
-        .backend()
-        .cache
-        .read(|view| snapshots::replaced_disks(view, vm, name))
-    {
+    if let Some(replaced) = job.with_view(|view| snapshots::replaced_disks(view, vm, name)) {
         job.disks.stage_undo(vm, job.id, &replaced).await?;
         return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
     }
-    let (_, snapshot) = job.backend().cache.read(|view| snapshots::find(view, vm, name))?;
+    let (_, snapshot) = job.with_view(|view| snapshots::find(view, vm, name))?;
     let newer = job.disks.stage_revert(vm, job.id, &snapshot).await?;
     // It may be deleted at any time.
     let name = name.clone();
@@ -65,5 +54,5 @@ pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String,
     let newer = newer
         .iter()
         .map(|disk| format!("disk {disk} is newer than the snapshot and was left unchanged"));
-    Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
+    Ok(with_notes(&started, newer))
 }

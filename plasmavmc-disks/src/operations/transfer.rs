@@ -26,11 +26,8 @@ const CHUNK_BYTES: usize = 512 * 1024;
 type ResponseSender<T> = mpsc::Sender<Result<T, Status>>;
 
 async fn respond<T>(responses: &ResponseSender<T>, message: T) -> Result<(), ApiError> {
-    timeout(IDLE_TIMEOUT, responses.send(Ok(message)))
-        .await
-        .ok()
-        .and_then(Result::ok)
-        .ok_or_else(client_disconnected)
+    let sent = timeout(IDLE_TIMEOUT, responses.send(Ok(message))).await;
+    sent.ok().and_then(Result::ok).ok_or_else(client_disconnected)
 }
 
 /// Stores an operation that a stream of this process carries out.
@@ -53,10 +50,8 @@ pub async fn import_vm(
     let first = next_message(&mut input).await?;
     let (vm, voters) = (parse_vm_id(&first)?, *backend.voters.borrow());
     let task = |view: &ClusterView| {
-        let (name, work) = (
-            admit_import(view, voters, vm, &first)?.spec().name.clone(),
-            DiskTask::Import,
-        );
+        let name = admit_import(view, voters, vm, &first)?.spec().name.clone();
+        let work = DiskTask::Import;
         Ok(Task::Disks { vm, name, work })
     };
     let (job, (responses, receiver)) = (begin(disks, backend, task).await?, mpsc::channel(1));
@@ -79,12 +74,8 @@ async fn receive(
     (first, mut input): (ImportVmRequest, Streaming<ImportVmRequest>),
     responses: &ResponseSender<ImportVmResponse>,
 ) -> Result<String, ApiError> {
-    let spec = job
-        .backend()
-        .cache
-        .read(|view| admit_import(view, voters, vm, &first))?
-        .spec()
-        .clone();
+    let admit = |view: &ClusterView| admit_import(view, voters, vm, &first);
+    let spec = job.with_view(admit)?.spec().clone();
     let mut staging = job.disks.stage((vm, &spec), job.id, |_| true, 0).await?;
     job.step("receiving disks", 0);
     let (mut message, mut files, mut received_bytes) = (first.clone(), BTreeMap::new(), 0);
@@ -102,9 +93,7 @@ async fn receive(
         }
         if message.confirm {
             // The client is about to stop the source VM, so run the final validation now as well.
-            job.backend()
-                .cache
-                .read(|view| admit_import(view, voters, vm, &first))?;
+            job.with_view(admit)?;
             respond(responses, confirmation(job)?).await?;
         }
         message = next_message(&mut input).await?;
@@ -112,7 +101,7 @@ async fn receive(
     staging.finish(files).await?;
     let start = first.vm.as_ref().is_some_and(|vm| !vm.powered_off);
     let record = |view: &ClusterView| {
-        let record = admit_import(view, voters, vm, &first)?;
+        let record = admit(view)?;
         (record.spec().disks == spec.disks)
             .then_some(record)
             .ok_or_else(|| DisksError::VmInTransition.into())
@@ -147,19 +136,12 @@ async fn send(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmRespon
     let sealed = disks.seal(vm, job.id, false).await?;
     let readers = disks.read(&sealed, |_, _| None).await?;
     let data_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
+    let mut firmware = disks.firmware_state_files(vm, &sealed.spec).await?;
     let first = ExportVmResponse {
-        sizes: sealed
-            .disks
-            .iter()
-            .map(|(name, disk)| (name.clone(), disk.size_bytes))
-            .collect(),
+        sizes: sealed.sizes(),
         data_bytes,
         consistency: sealed.consistency.as_str().to_owned(),
-        uefi_vars: disks
-            .firmware_state_files(vm, &sealed.spec)
-            .await?
-            .remove(UEFI_VARS)
-            .unwrap_or_default(),
+        uefi_vars: firmware.remove(UEFI_VARS).unwrap_or_default(),
         ..ExportVmResponse::default()
     };
     respond(responses, first).await?;
@@ -179,9 +161,6 @@ async fn send(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmRespon
             job.advance(block.len());
         }
     }
-    Ok(format!(
-        "{} read; {}",
-        format_mib(data_bytes),
-        sealed.consistency.description()
-    ))
+    let consistency = sealed.consistency.description();
+    Ok(format!("{} read; {consistency}", format_mib(data_bytes)))
 }

@@ -12,7 +12,7 @@
 //! another id is expected.
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -136,7 +136,7 @@ pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 fn read(directory: &Path) -> io::Result<Option<PoolId>> {
     let file = match File::open(directory.join(DIRECTORY).join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
     let mut bytes = Vec::new();
@@ -154,22 +154,17 @@ fn create_id(directory: &Path) -> io::Result<PoolId> {
     write_synced(&unfinished, &serde_json::to_vec(&PoolIdFile { id })?)?;
     let linked = match fs::hard_link(&unfinished, &path) {
         // Not every file system has hard links; only pools that hosts share need them.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
-            ) =>
-        {
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
             fs::rename(&unfinished, &path)
         }
         linked => linked,
     };
     let _ = fs::remove_file(&unfinished);
     match linked {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => File::open(&marks)?.sync_all()?,
     }
-    read(directory)?.ok_or_else(|| io::ErrorKind::NotFound.into())
+    read(directory)?.ok_or_else(|| ErrorKind::NotFound.into())
 }
 
 fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -178,7 +173,7 @@ fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn io_error(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
+pub(super) fn io_error(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
     let (pool, path) = (pool.clone(), path.to_owned());
     move |source| PoolError::Io { pool, path, source }
 }

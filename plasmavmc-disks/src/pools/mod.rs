@@ -19,9 +19,9 @@ use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
 
-use crate::pools::identity::{ExpectedPoolIds, PoolError};
+use crate::pools::identity::{ExpectedPoolIds, PoolError, io_error};
 use crate::pools::storage::StorageLocation;
 
 /// A pool of this host.
@@ -116,7 +116,7 @@ impl Pools {
     /// Checks that all pools that a VM names are mounted. May hang with their storage.
     pub fn check(&self, spec: &VmSpec) -> Result<(), PoolError> {
         for name in spec.pools() {
-            self.expected_ids.check(name, &self.find(name)?.directory)?;
+            self.mounted_dir(name)?;
         }
         Ok(())
     }
@@ -136,12 +136,7 @@ impl Pools {
                 continue;
             };
             self.expected_ids.check(name, &pool.directory)?;
-            let removed = remove_all(&pool.directory, vm);
-            removed.map_err(|source| PoolError::Io {
-                pool: name.clone(),
-                path: pool.directory.clone(),
-                source,
-            })?;
+            remove_all(&pool.directory, vm).map_err(io_error(name, &pool.directory))?;
         }
         Ok(())
     }
@@ -151,21 +146,15 @@ impl Pools {
     pub fn take_over(&self, volume: &Volume, from: VmId, vm: VmId) -> Result<(), PoolError> {
         self.ensure_id(&volume.pool)?;
         let directory = &self.find(&volume.pool)?.directory;
-        let (kept, own) = (
-            directory.join(volume.file_name(from)),
-            directory.join(volume.file_name(vm)),
-        );
+        let kept = directory.join(volume.file_name(from));
+        let own = directory.join(volume.file_name(vm));
         // An earlier attempt may have renamed it already.
         let renamed = match own.symlink_metadata() {
             Ok(_) => Ok(()),
             Err(_) => layers::rename_volume(&kept, &own, || fs::rename(&kept, &own)),
         };
         let synced = renamed.and_then(|()| File::open(directory)?.sync_all());
-        synced.map_err(|source| PoolError::Io {
-            pool: volume.pool.clone(),
-            path: kept,
-            source,
-        })
+        synced.map_err(io_error(&volume.pool, &kept))
     }
 
     /// The directories of the pools that contain these volumes.
@@ -186,6 +175,12 @@ impl Pools {
 
     pub fn directory(&self, pool: &PoolName) -> Option<&Path> {
         self.pools.get(pool).map(|pool| pool.directory.as_path())
+    }
+
+    /// The pool in whose directory a file is.
+    pub fn containing(&self, file: &Path) -> Option<&PoolName> {
+        let directory = file.parent()?;
+        self.pools.keys().find(|pool| self.directory(pool) == Some(directory))
     }
 
     /// The directory of a pool, with its name for messages.
@@ -264,11 +259,8 @@ impl Pools {
 }
 
 fn kept_from(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
-    let disk = spec
-        .disks
-        .iter()
-        .find(|disk| disk.own_volume().as_ref() == Some(volume))?;
-    disk.kept_from
+    let has_volume = |disk: &&Disk| disk.own_volume().as_ref() == Some(volume);
+    spec.disks.iter().find(has_volume)?.kept_from
 }
 
 /// Paths that are too long for a heartbeat are not reported.
@@ -289,10 +281,8 @@ pub fn check_symlinks(images: &[ResolvedImage]) -> Vec<PreflightError> {
     let check = |image: &ResolvedImage| {
         let real = fs::read_link(&image.path).ok()?;
         let path = image.path.clone();
-        Some(PreflightError::new(
-            image.location.to_string(),
-            PreflightReason::Symlink { path, real },
-        ))
+        let reason = PreflightReason::Symlink { path, real };
+        Some(PreflightError::new(image.location.to_string(), reason))
     };
     images.iter().filter_map(check).collect()
 }

@@ -22,17 +22,17 @@ use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::OpenReplicaResponse;
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, StallWatch, StorageDaemon};
+use plasmavmc_storage::replicas::{ReplicaExportParams, StallWatch};
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{KeeperDeps, KeeperError, OpenExport, run_blocking};
 use crate::context::StorageError;
-use crate::images::ImageCopyError;
 use crate::layers::replicate;
 use crate::pools::identity::{PoolError, replace_synced};
-use crate::pools::{replica_meta_name, storage};
+use crate::pools::replica_meta_name;
 
 const ID_FILE: &str = "id";
 /// The ID for files that are not a complete replica of this host. No replica has it.
@@ -64,13 +64,7 @@ pub(super) struct ReplicaFiles {
 impl ReplicaFiles {
     /// Fails unless all pools of the VM are mounted.
     pub async fn find(deps: &Arc<KeeperDeps>, vm: VmId, spec: VmSpec) -> Result<Self, KeeperError> {
-        let context = &deps.context;
-        let locations = storage::vm_locations(&spec, context.pools());
-        context
-            .storage
-            .check_responsive(&locations)
-            .await
-            .map_err(StorageError::from)?;
+        deps.context.check_responsive(&spec).await?;
         let deps = Arc::clone(deps);
         run_blocking(move || {
             let pools = deps.context.pools();
@@ -149,21 +143,17 @@ impl ReplicaFiles {
 
     /// From now on, the files are not a replica.
     pub async fn remove_id(&self) -> Result<(), KeeperError> {
-        self.run_blocking(|files| Ok(ignore_not_found(fs::remove_dir_all(&files.meta_dir))?))
-            .await
+        self.run_blocking(|files| match fs::remove_dir_all(&files.meta_dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => Ok(removed?),
+        })
+        .await
     }
 
     /// Creates the empty files of a replica. The VM's images are fetched first: at a failover, the host that has them
     /// may be dead.
     pub async fn create(&self, replica_id: ReplicaEpoch, request: &OpenExport) -> Result<(), KeeperError> {
-        let context = &self.deps.context;
-        loop {
-            // Each call waits for some seconds.
-            match context.ensure_images(&self.spec).await {
-                Err(StorageError::ImageCopy(ImageCopyError::InProgress { .. })) => {}
-                provided => break provided?,
-            }
-        }
+        self.deps.context.fetch_images(&self.spec).await?;
         if let Err(error) = self.create_files(request).await {
             // Otherwise the empty files would be put aside at each try.
             self.delete().await?;
@@ -189,15 +179,9 @@ impl ReplicaFiles {
         });
         let Some(primary) = primary else { return Ok(()) };
         self.check_space(request).await?;
-        let fetched = replicate::fetch(
-            (&self.deps.tls, &primary),
-            &context.qemu_img,
-            (self.vm, &disks),
-            &self.placed,
-        );
-        fetched
-            .await
-            .map_err(|error| KeeperError::Peer(plasmavmc_store::chain::error_chain(&error)))
+        let source = (&self.deps.tls, &primary);
+        let fetched = replicate::fetch(source, &context.qemu_img, (self.vm, &disks), &self.placed);
+        fetched.await.map_err(|error| KeeperError::Peer(error_chain(&error)))
     }
 
     /// Whether a disk has sealed layers.
@@ -223,11 +207,9 @@ impl ReplicaFiles {
     pub async fn delete(&self) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.run_blocking(|files| {
-            files
-                .paths
-                .iter()
-                .chain(&files.uefi_vars)
-                .try_for_each(|path| ignore_not_found(fs::remove_file(path)))?;
+            for path in files.paths.iter().chain(&files.uefi_vars) {
+                layers::remove(path)?;
+            }
             files.paths.iter().try_for_each(|path| layers::remove_all(path))?;
             files.sync_directories()
         })
@@ -277,11 +259,8 @@ impl ReplicaFiles {
     pub async fn open(&self, request: &OpenExport, name: &ReplicaName, address: IpAddr) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.check_space(request).await?;
-        let user = self.deps.user();
-        let daemon = StorageDaemon {
-            user,
-            ..StorageDaemon::default()
-        };
+        let user = self.deps.context.user();
+        let daemon = self.deps.context.daemon();
         let gone = || KeeperError::Peer("the VM's host cancelled the request for the replica".to_owned());
         let answer = async |message| request.responses.send(Ok(message)).await.map_err(|_| gone());
         let disks = request.disks(&self.spec);
@@ -321,19 +300,11 @@ impl ReplicaFiles {
     }
 }
 
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
-}
-
 /// The replica files in this host's pools that a storage daemon has open, with their VM and export epoch.
 pub(super) async fn exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch, PathBuf)>, KeeperError> {
     let opened = run_blocking(|| Ok(replicas::list_exports()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
-        let mut pools = parts.context.pools().locations();
-        let (pool, _) = pools.find(|(_, location)| opened.path.parent() == Some(&location.directory))?;
+        let pool = parts.context.pools().containing(&opened.path)?;
         let (_, vm) = Volume::from_file_name(pool, opened.path.file_name()?.to_str()?)?;
         let number = ReplicaName::parse_export_number(&opened.export).unwrap_or_default();
         Some((vm, ReplicaEpoch::from_raw(number), opened.path))
@@ -356,13 +327,7 @@ pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
         }
         let parts = Arc::clone(&parts);
         let looked = run_blocking(move || {
-            let is_ours = |file: &Path| {
-                parts
-                    .context
-                    .pools()
-                    .locations()
-                    .any(|(_, location)| file.parent() == Some(&location.directory))
-            };
+            let is_ours = |file: &Path| parts.context.pools().containing(file).is_some();
             Ok(watch.poll(is_ours).map(|()| watch)?)
         });
         watch = looked.await.unwrap_or_else(|error| {

@@ -26,7 +26,7 @@ use super::files::ReplicaFiles;
 use super::primary::{PrimaryReplicator, is_steady};
 use super::resync::{listen_address, ping, replica_name};
 use super::stamps::PoolStamper;
-use super::{KeeperDeps, KeeperError, KeeperRequest, KeeperShared, OpenExport, QemuPresence, files};
+use super::{KeeperDeps, KeeperError, KeeperRequest, KeeperShared, Keepers, OpenExport, QemuPresence, files};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -56,17 +56,11 @@ struct LocalReplica {
     disk: PoolDiskState,
 }
 
-/// What one step decides on: the part of the view that is about this VM, so that nothing changes in the middle.
-struct KeeperSnapshot {
-    view: ClusterView,
-    heartbeat_ages: HeartbeatAges,
-}
-
 impl Keeper {
-    pub fn new(deps: Arc<KeeperDeps>, stamps: Arc<PoolStamper>, vm: VmId, shared: Arc<KeeperShared>) -> Self {
+    pub fn new(keepers: &Keepers, vm: VmId, shared: Arc<KeeperShared>) -> Self {
         Self {
-            deps,
-            stamps,
+            deps: Arc::clone(&keepers.deps),
+            stamps: Arc::clone(&keepers.stamps),
             vm,
             shared,
             pending_start: None,
@@ -137,13 +131,8 @@ impl Keeper {
             let vm = view.vms.get(&self.vm).filter(|vm| vm.involves_host(self.deps.host))?;
             let record = vm.migration.as_ref()?;
             let why = format!("disk replication: {why}");
-            Some(migration::abort(
-                self.vm,
-                record,
-                view.migration_operation(self.vm),
-                &why,
-                wall_ms(),
-            ))
+            let operation = view.migration_operation(self.vm);
+            Some(migration::abort(self.vm, record, operation, &why, wall_ms()))
         });
         match write {
             Some(write) => self.deps.commit(write).await.map(drop),
@@ -167,13 +156,10 @@ impl Keeper {
         }
     }
 
-    fn snapshot(&self) -> KeeperSnapshot {
-        self.deps
-            .cache
-            .read_with_heartbeats(Instant::now(), |view, heartbeat_ages| KeeperSnapshot {
-                view: view.subset_for_vm(self.vm),
-                heartbeat_ages,
-            })
+    /// What one step decides on: the part of the view that is about this VM, so that nothing changes in the middle.
+    fn snapshot(&self) -> (ClusterView, HeartbeatAges) {
+        let subset = |view: &ClusterView, heartbeat_ages| (view.subset_for_vm(self.vm), heartbeat_ages);
+        self.deps.cache.read_with_heartbeats(Instant::now(), subset)
     }
 
     /// The boot of this host, if the view shows the session that this process has opened.
@@ -194,7 +180,7 @@ impl Keeper {
             QemuPresence::Absent => None,
             QemuPresence::Present(machine) => Some(machine).filter(|machine| !machine.state().borrow().phase.is_gone()),
         };
-        let KeeperSnapshot { view, heartbeat_ages } = self.snapshot();
+        let (view, heartbeat_ages) = self.snapshot();
         let replica_set = ReplicaSet::of(&view, self.vm);
         let is_stale = |running: &mut PrimaryReplicator| replica_set.is_none() || !running.belongs_to(machine.as_ref());
         if let Some(running) = self.primary.take_if(is_stale) {
@@ -274,11 +260,8 @@ impl Keeper {
     async fn exports(&mut self) -> Result<BTreeSet<ReplicaEpoch>, KeeperError> {
         if self.exports.is_none() {
             let all = files::exports(&self.deps).await?.into_iter();
-            self.exports = Some(
-                all.filter(|(vm, ..)| *vm == self.vm)
-                    .map(|(_, number, _)| number)
-                    .collect(),
-            );
+            let own = all.filter(|(vm, ..)| *vm == self.vm);
+            self.exports = Some(own.map(|(_, number, _)| number).collect());
         }
         let requested = self.pending_open.as_ref().map(|open| open.export);
         let open = self.exports.iter().flatten().copied();

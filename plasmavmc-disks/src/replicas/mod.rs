@@ -119,11 +119,6 @@ impl KeeperDeps {
     fn runtime_dir(&self, vm: VmId) -> PathBuf {
         self.context.kvm.vms.join(vm.to_string())
     }
-
-    /// The user and group that QEMU and the storage daemons run as.
-    fn user(&self) -> Option<(u32, u32)> {
-        self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
-    }
 }
 
 /// Whether the VM has a QEMU on this host.
@@ -242,10 +237,8 @@ impl Keepers {
         let is_short = |vm: &VmId| {
             let spec = self.deps.cache.read(|view| ReplicaSet::of(view, *vm)?.spec().cloned());
             spec.is_some_and(|spec| {
-                matches!(
-                    disk_space::vm_space_status(*vm, &spec, pools, false),
-                    VmSpaceStatus::Low(_)
-                )
+                let status = disk_space::vm_space_status(*vm, &spec, pools, false);
+                matches!(status, VmSpaceStatus::Low(_))
             })
         };
         let short: Vec<VmId> = vms.into_iter().filter(is_short).collect();
@@ -282,12 +275,7 @@ impl Keepers {
         let handle = handles.entry(vm).or_insert_with(|| {
             let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
             let shared = Arc::<KeeperShared>::default();
-            let keeper = keeper::Keeper::new(
-                Arc::clone(&self.deps),
-                Arc::clone(&self.stamps),
-                vm,
-                Arc::clone(&shared),
-            );
+            let keeper = keeper::Keeper::new(self, vm, Arc::clone(&shared));
             self.spawn(keeper.run(taken));
             KeeperHandle { requests, shared }
         });
@@ -332,7 +320,7 @@ impl Keepers {
             others.map(|(_, replica)| replica.id).collect()
         });
         let track = async |replica: ReplicaEpoch| {
-            let replication = Replication::connect(&self.deps.runtime_dir(vm), spec, self.deps.user()).await?;
+            let replication = Replication::connect(&self.deps.runtime_dir(vm), spec, self.deps.context.user()).await?;
             let tracked = replication.track(&replica.to_string()).await;
             replication.close().await;
             tracked

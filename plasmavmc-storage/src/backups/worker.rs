@@ -33,18 +33,10 @@ impl BackupWorker {
             return Err(BackupError::Worker(format!("{} is not installed", program.display())));
         }
         let mut child = Command::new("nice")
+            .args(["-n", "10"])
             // If memory runs out, the kernel ends this program first, and no VM.
-            .args([
-                "-n",
-                "10",
-                "choom",
-                "-n",
-                "1000",
-                "--",
-                "setpriv",
-                "--pdeathsig=KILL",
-                "--",
-            ])
+            .args(["choom", "-n", "1000", "--"])
+            .args(["setpriv", "--pdeathsig=KILL", "--"])
             .arg(program)
             .arg("worker")
             // With it, rustic puts a backtrace into each of its messages.
@@ -65,6 +57,11 @@ impl BackupWorker {
             .send(&WorkerFrame::Request(repository.clone(), request), &[])
             .await?;
         Ok(worker)
+    }
+
+    /// Carries out a request without an answer.
+    pub async fn run(repository: &Repository, request: WorkerRequest) -> Result<(), BackupError> {
+        Self::start(repository, request).await?.wait_done().await
     }
 
     /// Waits while the worker is behind. If its target hangs, it ends, and this returns why.
@@ -118,11 +115,8 @@ impl BackupWorker {
 
     /// The first part of the answer to [`Request::Read`].
     pub async fn read_manifest(&mut self) -> Result<BackupManifest, BackupError> {
-        let backup = self
-            .backups()
-            .await?
-            .pop()
-            .ok_or_else(|| WorkerFrame::Done.unexpected())?;
+        let backup = self.backups().await?.pop();
+        let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected())?;
         let (sizes, mut files) = (self.sizes().await?, BTreeMap::new());
         loop {
             match self.receive().await? {

@@ -18,7 +18,8 @@ const MAX_SUGGESTIONS: usize = 3;
 const MAX_NAME_BYTES: usize = 64;
 
 /// An image that a publisher offers.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "struct CatalogueEntry")]
 pub struct CatalogueImage {
     pub name: ImageName,
     /// For people: `Debian 13 (trixie)`.
@@ -30,6 +31,8 @@ pub struct CatalogueImage {
     pub checksums: Option<String>,
     pub sha256: Option<Checksum>,
     pub format: SourceFormat,
+    /// Maps our architecture names to the publisher's. If absent, the image is for all architectures.
+    arch: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -40,44 +43,23 @@ pub enum CatalogueError {
     Invalid { path: PathBuf, source: toml::de::Error },
 }
 
-/// One catalogue entry, for all architectures.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CatalogueEntry {
-    name: ImageName,
-    title: String,
-    user: UserName,
-    url: String,
-    checksums: Option<String>,
-    sha256: Option<Checksum>,
-    format: SourceFormat,
-    /// Maps our architecture names to the publisher's. If absent, the image is for all architectures.
-    arch: Option<BTreeMap<String, String>>,
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CatalogueFile {
     #[serde(default)]
-    image: Vec<CatalogueEntry>,
+    image: Vec<CatalogueImage>,
 }
 
-impl CatalogueEntry {
+impl CatalogueImage {
     /// The image for an architecture, if there is one.
-    fn for_arch(self, arch: &str) -> Option<CatalogueImage> {
+    fn for_arch(mut self, arch: &str) -> Option<Self> {
         let word = match &self.arch {
             Some(words) => words.get(arch)?.as_str(),
             None => arch,
         };
-        Some(CatalogueImage {
-            name: self.name,
-            title: self.title,
-            user: self.user,
-            url: self.url.replace("{arch}", word),
-            checksums: self.checksums.map(|address| address.replace("{arch}", word)),
-            sha256: self.sha256,
-            format: self.format,
-        })
+        self.url = self.url.replace("{arch}", word);
+        self.checksums = self.checksums.map(|address| address.replace("{arch}", word));
+        Some(self)
     }
 }
 
@@ -121,11 +103,8 @@ impl Catalogue {
             })
             .collect();
         close.sort();
-        close
-            .into_iter()
-            .take(MAX_SUGGESTIONS)
-            .map(|(_, known)| known)
-            .collect()
+        close.truncate(MAX_SUGGESTIONS);
+        close.into_iter().map(|(_, known)| known).collect()
     }
 }
 

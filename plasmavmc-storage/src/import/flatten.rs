@@ -11,12 +11,11 @@ use std::sync::atomic::AtomicU64;
 use plasmavmc_kvm::images::DiskContent;
 use plasmavmc_types::Progress;
 use tokio::process::Command;
-use tokio::time::timeout;
 
 use super::convert::convert;
 use super::partial::PartialImage;
 use super::{
-    ConvertedImage, ImportError, STORAGE_TIMEOUT, SourceFormat, TargetPool, blocking, finish, supervise, timed_out,
+    ConvertedImage, ImportError, SourceFormat, TargetPool, blocking_in_time, finish, supervise, take_slot,
     watch_free_space,
 };
 
@@ -29,10 +28,7 @@ pub async fn flatten(
     progress: impl Fn(Progress) -> ControlFlow<()> + Send,
 ) -> Result<ConvertedImage, ImportError> {
     let directory = pool.directory.to_owned();
-    let begun = blocking(move || begin(&directory));
-    let partial = timeout(STORAGE_TIMEOUT, begun)
-        .await
-        .unwrap_or_else(|_| Err(timed_out(pool, STORAGE_TIMEOUT)))?;
+    let partial = blocking_in_time(pool.directory, move || take_slot(&directory)).await?;
     let percent = AtomicU64::new(0);
     let work = async {
         tokio::select! {
@@ -42,11 +38,6 @@ pub async fn flatten(
         finish(partial, SourceFormat::Qcow2, pool.directory).await
     };
     supervise(work, &percent, disk.size_bytes, pool, progress).await
-}
-
-fn begin(pool: &Path) -> Result<PartialImage, ImportError> {
-    let begun = PartialImage::begin(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
-    begun.ok_or_else(|| ImportError::Busy { pool: pool.to_owned() })
 }
 
 async fn write(

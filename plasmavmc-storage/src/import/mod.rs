@@ -13,9 +13,7 @@ mod convert;
 mod flatten;
 mod partial;
 
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -23,6 +21,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
 use plasmavmc_types::{ImageDigest, Progress};
 use serde::Deserialize;
@@ -103,22 +102,14 @@ impl ConvertedImage {
 
     /// Gives the image its name. If the pool has this image already, that one stays.
     pub async fn publish(self) -> Result<ImportedImage, ImportError> {
-        let Self {
-            partial,
-            target,
-            imported,
-        } = self;
+        let Self { partial, target, .. } = self;
         let pool = target.parent().unwrap_or(Path::new("/")).to_owned();
-        let published = blocking(move || {
+        let publish = move || {
             let published = partial.publish(&target);
             published.map_err(|source| ImportError::io("create", &target, source))
-        });
-        let published = timeout(STORAGE_TIMEOUT, published).await;
-        published.unwrap_or(Err(ImportError::TimedOut {
-            pool,
-            waited: STORAGE_TIMEOUT,
-        }))?;
-        Ok(imported)
+        };
+        blocking_in_time(&pool, publish).await?;
+        Ok(self.imported)
     }
 }
 
@@ -167,10 +158,7 @@ pub async fn import(
     progress: impl Fn(Progress) -> ControlFlow<()> + Send,
 ) -> Result<ConvertedImage, ImportError> {
     let (path, directory, keep_free_bytes) = (source.to_owned(), pool.directory.to_owned(), pool.keep_free_bytes);
-    let begun = blocking(move || begin(&path, format, directory, keep_free_bytes));
-    let conversion = timeout(STORAGE_TIMEOUT, begun)
-        .await
-        .unwrap_or_else(|_| Err(timed_out(pool, STORAGE_TIMEOUT)))?;
+    let conversion = blocking_in_time(pool.directory, move || begin(&path, format, directory, keep_free_bytes)).await?;
     let total_bytes = conversion.source.bytes;
     let percent = AtomicU64::new(0);
     let work = async {
@@ -183,8 +171,8 @@ pub async fn import(
     supervise(work, &percent, total_bytes, pool, progress).await
 }
 
-fn timed_out(pool: TargetPool<'_>, waited: Duration) -> ImportError {
-    let pool = pool.directory.to_owned();
+fn timed_out(pool: &Path, waited: Duration) -> ImportError {
+    let pool = pool.to_owned();
     ImportError::TimedOut { pool, waited }
 }
 
@@ -201,7 +189,7 @@ async fn supervise(
     let mut ticks = interval(TICK);
     loop {
         tokio::select! {
-            done = &mut work => return done.unwrap_or_else(|_| Err(timed_out(pool, limit))),
+            done = &mut work => return done.unwrap_or_else(|_| Err(timed_out(pool.directory, limit))),
             _ = ticks.tick() => {
                 let done_bytes = total_bytes / 100 * percent.load(Ordering::Relaxed);
                 let done = Progress { done_bytes, total_bytes };
@@ -218,9 +206,7 @@ fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64)
     let source = UntrustedFile::open(path)?;
     source.check(format)?;
     let in_pool = |source| ImportError::io("create an image in", &pool, source);
-    let Some(partial) = PartialImage::begin(&pool).map_err(in_pool)? else {
-        return Err(ImportError::Busy { pool });
-    };
+    let partial = take_slot(&pool)?;
     let user = partial.chown_to_sandbox(&source.file).map_err(in_pool)?;
     let free_bytes = free_bytes(&partial.image).map_err(in_pool)?;
     let available_bytes = free_bytes.saturating_sub(keep_free_bytes);
@@ -235,6 +221,11 @@ fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64)
         pool,
         available_bytes,
     })
+}
+
+fn take_slot(pool: &Path) -> Result<PartialImage, ImportError> {
+    let begun = PartialImage::begin(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
+    begun.ok_or_else(|| ImportError::Busy { pool: pool.to_owned() })
 }
 
 /// Syncs the image periodically, so that the final sync is short. Returns when the pool gets too full.
@@ -322,4 +313,13 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, ImportError> {
     // Without a result, the whole process is ending.
     spawn_blocking(work).await.unwrap_or(Err(ImportError::Cancelled))
+}
+
+/// Like [`blocking`], for work that is short unless the storage of the pool hangs.
+async fn blocking_in_time<T: Send + 'static>(
+    pool: &Path,
+    work: impl FnOnce() -> Result<T, ImportError> + Send + 'static,
+) -> Result<T, ImportError> {
+    let done = timeout(STORAGE_TIMEOUT, blocking(work)).await;
+    done.unwrap_or_else(|_| Err(timed_out(pool, STORAGE_TIMEOUT)))
 }

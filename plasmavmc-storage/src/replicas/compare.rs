@@ -50,10 +50,8 @@ impl ChunkDigests {
 /// Hashes the NBD export of this name at a Unix socket. Chunks without data are not read.
 pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
     // The whole path may be too long for the address of a socket.
-    let (directory, name) = (
-        socket.parent().unwrap_or(socket),
-        socket.file_name().unwrap_or_default().to_string_lossy(),
-    );
+    let directory = socket.parent().unwrap_or(socket);
+    let name = socket.file_name().unwrap_or_default().to_string_lossy();
     let mut qemu_img = Command::new("qemu-img");
     qemu_img.current_dir(directory);
     let server = json!({ "type": "unix", "path": name });

@@ -48,20 +48,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_CONNECTIONS: u32 = 256;
 
 /// How the programs run on this host.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct StorageDaemon {
-    pub program: PathBuf,
     /// The user and group of the files of disks; `None`: those of this process.
     pub user: Option<(u32, u32)>,
-}
-
-impl Default for StorageDaemon {
-    fn default() -> Self {
-        Self {
-            program: PROGRAM.into(),
-            user: None,
-        }
-    }
 }
 
 /// What to open, and for whom.
@@ -117,21 +107,15 @@ impl LocalExport {
 impl StorageDaemon {
     /// Stops older daemons of the same file, and exports it to the primary. Returns the listening address.
     pub async fn open(&self, params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
-        let ReplicaExportParams {
-            disk,
-            placed,
-            name,
-            address,
-            keys,
-        } = params;
+        let ReplicaExportParams { disk, placed, keys, .. } = params;
         let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
         close(path).await?;
-        let (socket, address) = listen(address).map_err(ReplicaError::io("listen for the replica", path))?;
+        let (socket, address) = listen(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
         let export = json!({
             "type": "nbd",
             "id": "replica",
             "node-name": disk_node(&disk.name),
-            "name": name.export_name(&disk.name),
+            "name": params.name.export_name(&disk.name),
             "writable": true,
         });
         // Without it the replica works as well, but gets no snapshots.
@@ -169,11 +153,8 @@ impl StorageDaemon {
         let export = json!({ "type": "nbd", "id": LOCAL_EXPORT_NAME, "node-name": node, "name": LOCAL_EXPORT_NAME, "writable": is_written });
         let mut child = self.start(disk, placed, sockets, &export, None).await?;
         let opened = async {
-            NbdClient::open(
-                UnixStream::connect(directory.path().join(LOCAL_EXPORT_NAME)).await?,
-                LOCAL_EXPORT_NAME,
-            )
-            .await
+            let stream = UnixStream::connect(directory.path().join(LOCAL_EXPORT_NAME)).await?;
+            NbdClient::open(stream, LOCAL_EXPORT_NAME).await
         };
         match opened.await {
             Ok(nbd) => Ok(LocalExport { child, directory, nbd }),
@@ -194,14 +175,10 @@ impl StorageDaemon {
         let nodes = VerifiedDisk::check(disk, placed).await?.block_nodes()?;
         // One that serves this server cannot be found by the next, and its locks would keep the VM from starting.
         let is_ours = keys.is_none();
-        let mut command = sandboxed_command(
-            if is_ours { Path::new("setpriv") } else { &self.program },
-            self.user,
-            &[],
-        )
-        .await;
+        let program = if is_ours { "setpriv" } else { PROGRAM };
+        let mut command = sandboxed_command(Path::new(program), self.user, &[]).await;
         if is_ours {
-            command.args(["--pdeathsig=KILL", "--"]).arg(&self.program);
+            command.args(["--pdeathsig=KILL", "--", PROGRAM]);
         }
         if sockets.monitor.is_some() {
             command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);

@@ -77,6 +77,10 @@ pub(super) fn refused(problem: impl Into<String>) -> ImportError {
     ImportError::Refused { problem }
 }
 
+fn not_self_contained(problem: &str) -> ImportError {
+    refused(format!("{problem}. {SELF_CONTAINED_HINT}"))
+}
+
 impl UntrustedFile {
     pub fn open(path: &Path) -> Result<Self, ImportError> {
         // A pipe would block.

@@ -2,7 +2,7 @@
 
 use plasmavmc_kvm::images::header::{HEADER_BYTES, Qcow2Header};
 
-use super::{SELF_CONTAINED_HINT, UntrustedFile, check_size, check_table, refused};
+use super::{UntrustedFile, check_size, check_table, not_self_contained, refused};
 use crate::import::ImportError;
 
 /// Dirty, corrupt, external data, compression type, and subclusters.
@@ -20,12 +20,10 @@ pub(super) fn check(file: &UntrustedFile) -> Result<u64, ImportError> {
         None => return Err(refused("is not a qcow2 image")),
     };
     if let Some(backing) = &header.backing {
-        return Err(refused(format!(
-            "depends on the backing file {backing:?}. {SELF_CONTAINED_HINT}"
-        )));
+        return Err(not_self_contained(&format!("depends on the backing file {backing:?}")));
     }
     if header.has_external_data {
-        return Err(refused(format!("uses an external data file. {SELF_CONTAINED_HINT}")));
+        return Err(not_self_contained("uses an external data file"));
     }
     if header.is_encrypted {
         return Err(refused("is encrypted: decrypt it first"));

@@ -1,6 +1,6 @@
 //! VirtualBox's format.
 
-use super::{SELF_CONTAINED_HINT, UntrustedFile, check_size, check_table, refused};
+use super::{UntrustedFile, check_size, check_table, not_self_contained, refused};
 use crate::import::ImportError;
 
 const VERSION: u32 = 0x0001_0001;
@@ -20,9 +20,7 @@ pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
     let is_complete = matches!(head.le32(76)?, DYNAMIC | FIXED);
     // The ids of the disks that it was made of.
     if !is_complete || head.array::<32>(424)? != [0; 32] {
-        return Err(refused(format!(
-            "is a snapshot that depends on a parent disk. {SELF_CONTAINED_HINT}"
-        )));
+        return Err(not_self_contained("is a snapshot that depends on a parent disk"));
     }
     let size_bytes = head.le64(368)?;
     check_size(size_bytes)?;

@@ -5,7 +5,7 @@
 //! ```
 //! Of the two headers, the one with the higher sequence number is valid.
 
-use super::{HeaderBytes, SELF_CONTAINED_HINT, UntrustedFile, check_size, refused};
+use super::{HeaderBytes, UntrustedFile, check_size, not_self_contained, refused};
 use crate::import::ImportError;
 
 const BLOCK: u64 = 64 << 10;
@@ -40,8 +40,9 @@ pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
         file.read(start.saturating_add(offset.into()), 8)
     };
     if item(PARAMETERS)?.le32(4)? & HAS_PARENT != 0 {
-        let problem = format!("is a differencing disk that depends on a parent disk. {SELF_CONTAINED_HINT}");
-        return Err(refused(problem));
+        return Err(not_self_contained(
+            "is a differencing disk that depends on a parent disk",
+        ));
     }
     check_size(item(DISK_SIZE)?.le64(0)?)
 }

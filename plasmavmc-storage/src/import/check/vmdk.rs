@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::{SECTOR_BYTES, SELF_CONTAINED_HINT, UntrustedFile, check_size, refused};
+use super::{SECTOR_BYTES, UntrustedFile, check_size, not_self_contained, refused};
 use crate::import::ImportError;
 
 const DESCRIPTOR: Range<usize> = 512..512 + 20 * 512;
@@ -18,7 +18,7 @@ pub(super) fn check(file: &UntrustedFile) -> Result<(), ImportError> {
     let sectors = head.le64(12)?;
     if sectors == 0 {
         // QEMU would open the files that the description names.
-        return Err(refused(format!("keeps its data in other files. {SELF_CONTAINED_HINT}")));
+        return Err(not_self_contained("keeps its data in other files"));
     }
     if head.le64(56)? == GD_AT_END {
         let end = file.read(file.bytes.saturating_sub(2 * SECTOR_BYTES), SECTOR_BYTES as usize)?;
@@ -40,22 +40,12 @@ fn check_descriptor(text: &str) -> Result<(), ImportError> {
     };
     let parent = value("parentCID").unwrap_or(NO_PARENT);
     if !parent.eq_ignore_ascii_case(NO_PARENT) || text.contains("parentFileNameHint") {
-        return Err(refused(format!(
-            "is a snapshot that depends on a parent disk. {SELF_CONTAINED_HINT}"
-        )));
+        return Err(not_self_contained("is a snapshot that depends on a parent disk"));
     }
     match value("createType") {
         Some("monolithicSparse" | "streamOptimized") => {}
-        Some(other) => {
-            return Err(refused(format!(
-                "is a multi-file disk ({other:?}). {SELF_CONTAINED_HINT}"
-            )));
-        }
-        None => {
-            return Err(refused(format!(
-                "is one part of a multi-file disk. {SELF_CONTAINED_HINT}"
-            )));
-        }
+        Some(other) => return Err(not_self_contained(&format!("is a multi-file disk ({other:?})"))),
+        None => return Err(not_self_contained("is one part of a multi-file disk")),
     }
     let is_extent = |line: &&str| {
         ["RW ", "RDONLY ", "NOACCESS "]
@@ -65,12 +55,9 @@ fn check_descriptor(text: &str) -> Result<(), ImportError> {
     let extents: Vec<&str> = text.lines().filter(is_extent).collect();
     match extents.as_slice() {
         [extent] if extent.contains(" SPARSE ") => Ok(()),
-        [extent] => Err(refused(format!(
-            "keeps its data in another file: {extent:?}. {SELF_CONTAINED_HINT}"
+        [extent] => Err(not_self_contained(&format!(
+            "keeps its data in another file: {extent:?}"
         ))),
-        _ => Err(refused(format!(
-            "has its data in {} files. {SELF_CONTAINED_HINT}",
-            extents.len()
-        ))),
+        _ => Err(not_self_contained(&format!("has its data in {} files", extents.len()))),
     }
 }
