@@ -101,6 +101,10 @@ pub struct NetworkReport {
 }
 
 impl DesiredNetworks {
+    fn private_network(&self, number: u16) -> Option<&PrivateNet> {
+        self.private_networks.iter().find(|it| it.network.number == number)
+    }
+
     /// The hosts to which this host has a tunnel for a network. All of them use the same version of IP. Servers that
     /// share a machine, as in a trial, have the same address, and also the same bridges.
     fn peers_of(&self, network: &PrivateNet) -> BTreeSet<IpAddr> {

@@ -202,14 +202,16 @@ impl ObservedLinks {
         warnings
     }
 
+    /// The links in a bridge.
+    fn ports<'a>(&'a self, bridge: &'a str) -> impl Iterator<Item = &'a Link> {
+        let is_port = move |link: &&Link| link.master.as_deref() == Some(bridge);
+        self.links.iter().filter(is_port)
+    }
+
     /// Whether a VM is connected to a network.
     fn has_guests(&self, number: u16) -> bool {
-        let (bridge, tunnel) = (format!("pn{number}"), format!("px{number}"));
-        let mut ports = self
-            .links
-            .iter()
-            .filter(|link| link.master.as_deref() == Some(bridge.as_str()));
-        ports.any(|port| port.name != tunnel)
+        let tunnel = format!("px{number}");
+        self.ports(&format!("pn{number}")).any(|port| port.name != tunnel)
     }
 
     /// The bridges that VMs outside of private networks are connected to.
@@ -221,14 +223,8 @@ impl ObservedLinks {
 
     /// Our bridges that are no longer desired but are still used by a running VM.
     pub fn leftover_bridges(&self, desired: &DesiredNetworks) -> BTreeSet<String> {
-        let is_desired = |number| {
-            desired
-                .private_networks
-                .iter()
-                .any(|other| other.network.number == number)
-        };
         let numbers = self.links.iter().filter_map(Link::network_number);
-        let left = numbers.filter(|number| !is_desired(*number) && self.has_guests(*number));
+        let left = numbers.filter(|number| desired.private_network(*number).is_none() && self.has_guests(*number));
         left.map(|number| format!("pn{number}"))
             .chain(self.leftover_vlans(desired))
             .collect()
@@ -236,11 +232,7 @@ impl ObservedLinks {
 
     /// Whether a link of ours may stay as it is. A tunnel must start at the host's present address.
     fn can_keep(&self, link: &Link, number: u16, desired: &DesiredNetworks) -> bool {
-        match desired
-            .private_networks
-            .iter()
-            .find(|other| other.network.number == number)
-        {
+        match desired.private_network(number) {
             None => self.has_guests(number),
             Some(network) => match link.local_endpoint() {
                 None => true,

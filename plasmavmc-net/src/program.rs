@@ -20,22 +20,10 @@ const MAX_OUTPUT_BYTES: u64 = 16 << 20;
 /// With this, `ip` and `bridge` name the line of a batch that failed.
 const FAILED_LINE: &str = "Command failed -:";
 
-pub const IP: Program = Program {
-    name: "ip",
-    package: "iproute2",
-};
-pub const BRIDGE: Program = Program {
-    name: "bridge",
-    package: "iproute2",
-};
-pub const NFT: Program = Program {
-    name: "nft",
-    package: "nftables",
-};
-pub const DNSMASQ: Program = Program {
-    name: "dnsmasq",
-    package: "dnsmasq-base",
-};
+pub const IP: Program = Program::new("ip", "iproute2");
+pub const BRIDGE: Program = Program::new("bridge", "iproute2");
+pub const NFT: Program = Program::new("nft", "nftables");
+pub const DNSMASQ: Program = Program::new("dnsmasq", "dnsmasq-base");
 
 /// A program, and the Debian package that contains it.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +33,10 @@ pub struct Program {
 }
 
 impl Program {
+    const fn new(name: &'static str, package: &'static str) -> Self {
+        Self { name, package }
+    }
+
     /// Runs the program to its end, with `input` on its standard input, and returns what it printed.
     pub async fn run(self, arguments: &[&str], input: &str) -> Result<String, NetError> {
         tracing::debug!(program = self.name, ?arguments, input, "running");

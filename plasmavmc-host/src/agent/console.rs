@@ -70,11 +70,8 @@ impl ConsoleHub {
 
     /// The machine of a VM on this host.
     pub fn machine(&self, vm: VmId) -> Result<Machine, ConsoleError> {
-        self.machines
-            .lock()
-            .get(&vm)
-            .cloned()
-            .ok_or(ConsoleError::NotRunning { vm })
+        let machines = self.machines.lock();
+        machines.get(&vm).cloned().ok_or(ConsoleError::NotRunning { vm })
     }
 
     pub fn record_health(&self, vm: VmId, health: &GuestHealthReport) {
@@ -104,8 +101,7 @@ impl ConsoleHub {
 
     /// What the guest of a VM on this host reports; `None` if it has reported nothing.
     pub fn telemetry<T>(&self, vm: VmId, read: impl FnOnce(&Telemetry) -> Option<T>) -> Option<T> {
-        let machine = self.machines.lock().get(&vm).cloned()?;
-        read(&machine.channels().telemetry)
+        read(&self.machine(vm).ok()?.channels().telemetry)
     }
 
     /// Creates a hub with a task that samples each QEMU's resource usage until `stop`.

@@ -78,8 +78,7 @@ impl Provisioner {
                 if !file.is_ok_and(|file| file.permissions().readonly()) {
                     let (path, writer) = (path.clone(), format!("VM {writer}"));
                     let field = format!("disks[{index}].backing[{layer}].location");
-                    let refused = PreflightError::new(field, PreflightReason::BackingInUse { path, writer });
-                    return Err(StartError::Refused(vec![refused]));
+                    return Err(PreflightError::new(field, PreflightReason::BackingInUse { path, writer }).into());
                 }
             }
         }

@@ -14,7 +14,6 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::pools::AvailablePools;
 use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation, StorageUnresponsive};
 use plasmavmc_net::uplink;
-use plasmavmc_store::Cache;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_types::{
     BridgeName, Capacity, HostId, HostInfo, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_unmanaged_bridge,
@@ -96,22 +95,15 @@ pub struct InventoryCollector {
     provisioner: Arc<Provisioner>,
     probes: SharedPoolProbes,
     files: ReferencedFiles,
-    cache: Cache,
     usage: watch::Receiver<HostUsage>,
 }
 
 impl InventoryCollector {
-    pub fn new(
-        provisioner: Arc<Provisioner>,
-        probes: SharedPoolProbes,
-        cache: Cache,
-        usage: watch::Receiver<HostUsage>,
-    ) -> Self {
+    pub fn new(provisioner: Arc<Provisioner>, probes: SharedPoolProbes, usage: watch::Receiver<HostUsage>) -> Self {
         Self {
             provisioner,
             probes,
             files: ReferencedFiles::new(),
-            cache,
             usage,
         }
     }
@@ -123,7 +115,7 @@ impl InventoryCollector {
         let pools = provisioner.pools().locations().map(|(_, location)| location);
         let pools: Vec<StorageLocation> = pools.collect();
         let _ = tokio::join!(self.probe(), provisioner.storage.check_responsive(&pools));
-        self.files.refresh(&self.cache).await;
+        self.files.refresh(&self.provisioner.cache).await;
         HeartbeatPayload {
             facts: self.collect(&[]).await,
             ..HeartbeatPayload::default()
@@ -147,8 +139,9 @@ impl InventoryCollector {
                 let now = detect_links();
                 (&load.facts.bridges, &load.facts.uplink) == (&now.bridges, &now.uplink)
             };
-            let has_changed =
-                is_tick && (self.probe().await | self.files.refresh(&self.cache).await || !has_links(&load.borrow()));
+            let has_changed = is_tick
+                && (self.probe().await | self.files.refresh(&self.provisioner.cache).await
+                    || !has_links(&load.borrow()));
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
             let has_changed = has_changed || network_warnings != before;
             let is_time = looked.is_none_or(|looked| looked.elapsed() >= COLLECT_INTERVAL);
@@ -173,7 +166,8 @@ impl InventoryCollector {
     /// others.
     async fn scan_pools(&self) -> AvailablePools {
         let shared: Arc<BTreeSet<PoolName>> = Arc::new(self.probes.passed().cloned().collect());
-        let reported = Arc::new(self.cache.read(|view| reported_pool_ids(view, self.probes.host())));
+        let me = self.probes.host();
+        let reported = Arc::new(self.provisioner.cache.read(|view| reported_pool_ids(view, me)));
         let scans = self.provisioner.pools().split().map(async |(location, pool)| {
             self.provisioner.storage.check_responsive(&[location]).await?;
             let (shared, reported) = (Arc::clone(&shared), Arc::clone(&reported));
@@ -225,7 +219,7 @@ impl InventoryCollector {
     }
 
     async fn probe(&mut self) -> bool {
-        let cache = &self.cache;
+        let cache = &self.provisioner.cache;
         let read = |pool: &PoolName, me| cache.read(|view| probe::live_peers(view, pool, me));
         self.probes.check_if_due(boottime_ms(), read).await
     }
@@ -237,25 +231,15 @@ impl InventoryCollector {
         all_warnings.extend(self.probes.warnings());
         all_warnings.extend(self.provisioner.networks.warnings());
         all_warnings.extend(warnings.iter().cloned());
-        let HostInfo {
-            accelerator,
-            kvm_problem,
-            processor,
-            ..
-        } = self.detect_processor(&mut all_warnings).await;
+        let processor_facts = self.detect_processor(&mut all_warnings).await;
+        all_warnings.truncate(MAX_LIST_LEN);
         let is_present = |pool: &&PoolName| present.pools.contains(pool);
         let shared_by_all = self.probes.passed().filter(is_present);
         let HostInfo { bridges, uplink, .. } = detect_links();
         let config = &self.provisioner.config;
-        let is_absent = |pool: &&PoolName| !present.pools.contains(pool);
+        let absent = config.pools.keys().filter(|pool| !is_present(pool));
         HostInfo {
-            absent_pools: config
-                .pools
-                .keys()
-                .filter(is_absent)
-                .take(MAX_LIST_LEN)
-                .cloned()
-                .collect(),
+            absent_pools: absent.take(MAX_LIST_LEN).cloned().collect(),
             shared_pools: shared_by_all.take(MAX_LIST_LEN).cloned().collect(),
             pool_ids: present.ids.into_iter().take(MAX_LIST_LEN).collect(),
             pool_places: present.locations.into_iter().take(MAX_LIST_LEN).collect(),
@@ -263,15 +247,9 @@ impl InventoryCollector {
             bridges,
             uplink,
             files: self.files.present().to_vec(),
-            accelerator,
-            kvm_problem,
-            processor,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            warnings: all_warnings
-                .iter()
-                .take(MAX_LIST_LEN)
-                .map(|text| truncate_text(text))
-                .collect(),
+            warnings: all_warnings.iter().map(|text| truncate_text(text)).collect(),
+            ..processor_facts
         }
     }
 }
@@ -316,11 +294,7 @@ pub(super) fn prepend_warning(facts: &mut HostInfo, text: &str) {
 }
 
 fn truncate_text(text: &str) -> String {
-    let mut end = text.len().min(MAX_TEXT_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text[..end].to_owned()
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 
 #[cfg(test)]

@@ -38,6 +38,12 @@ mod prepare;
 mod probe;
 mod referenced_files;
 mod shutdown;
+
+/// Wakes the receivers only if the value is new.
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
+}
+
 #[cfg(test)]
 mod tests;
 mod tpm;
@@ -204,7 +210,7 @@ impl HostAgent {
         let HostAgentDeps { host, kv, cache, .. } = deps;
         let (usage, usage_rx) = watch::channel(HostUsage::default());
         let probes = SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools());
-        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), probes, cache.clone(), usage_rx);
+        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), probes, usage_rx);
         let (load, load_rx) = watch::channel(inventory.initial_payload().await);
         let (guard, guard_rx) = watch::channel(GuardHealth::initial());
         let heartbeats = HeartbeatTask {
@@ -362,30 +368,22 @@ async fn open_provisioner(
     stop: &CancellationToken,
 ) -> Result<(Arc<Provisioner>, JoinHandle<()>), AgentError> {
     let HostAgentDeps {
-        host,
-        kv,
-        cache,
-        kvm,
-        config,
-        tls,
-        ..
+        host, cache, config, ..
     } = deps;
     let catalogue = Catalogue::load(config.image_catalogue.as_deref())?;
     let directory = config.state_dir.join("networks");
     let (networks, networking) = HostNetworks::start(*host, cache.clone(), directory, stop.clone());
-    let (pools, storage) = (
-        Arc::new(Pools::new(config.pools.clone(), &config.state_dir)),
-        StorageMonitor::default(),
-    );
+    let pools = Arc::new(Pools::new(config.pools.clone(), &config.state_dir));
+    let storage = StorageMonitor::default();
     let images = ImageManager::start(plasmavmc_disks::images::ImageManagerDeps {
         host: *host,
-        kv: Arc::clone(kv),
+        kv: Arc::clone(&deps.kv),
         cache: cache.clone(),
         pools: Arc::clone(&pools),
         storage: storage.clone(),
         qemu_img: config.qemu_img.clone().unwrap_or_else(|| "qemu-img".into()),
         catalogue,
-        tls: Arc::clone(tls),
+        tls: Arc::clone(&deps.tls),
         stop: stop.clone(),
     });
     let claimant = Claimant {
@@ -398,14 +396,8 @@ async fn open_provisioner(
         networks,
         images,
     };
-    let opened = Provisioner::open(
-        Arc::clone(kvm),
-        config.clone(),
-        claimant,
-        cache.clone(),
-        provisioner_deps,
-    )
-    .await?;
+    let kvm = Arc::clone(&deps.kvm);
+    let opened = Provisioner::open(kvm, config.clone(), claimant, cache.clone(), provisioner_deps).await?;
     Ok((Arc::new(opened), networking))
 }
 

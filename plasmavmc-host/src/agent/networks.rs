@@ -115,22 +115,14 @@ impl HostNetworks {
 
     /// Records the VMs that run here: a NIC may differ from its record until the next start.
     pub fn set_running(&self, running: RunningSpecs) {
-        self.running.send_if_modified(|known| {
-            let is_new = *known != running;
-            *known = running;
-            is_new
-        });
+        super::send_if_changed(&self.running, running);
     }
 
     /// Waits until the networks of a VM are ready for all its cards.
     pub async fn wait_until_ready(&self, vm: VmId, spec: &VmSpec) -> Result<(), NetworkError> {
         let running_spec = self.running.borrow().get(&vm).cloned();
         // The rules for the cards of a running VM are loaded already, and may differ from this specification.
-        let is_new = |nic: &&Nic| {
-            running_spec
-                .iter()
-                .all(|running_spec| running_spec.nics.iter().all(|known| known.name != nic.name))
-        };
+        let is_new = |nic: &&Nic| !has_nic(running_spec.as_deref(), nic);
         let (mut needed, vlans, cards) = self.cache.read(|view| {
             let privates = spec.nics.iter().filter_map(|nic| private_network(view, nic));
             let privates: Vec<ShortName> = privates.map(|(name, _)| name.clone()).collect();
@@ -356,6 +348,8 @@ fn desired_state(
     let mut privates: BTreeMap<ShortName, PrivateNet> = BTreeMap::new();
     let mut vlans: BTreeMap<ShortName, VlanNet> = BTreeMap::new();
     let mut guests = Vec::new();
+    let others = hosts.iter().filter(|(host, _)| **host != me);
+    let peers: BTreeSet<IpAddr> = others.map(|(_, address)| *address).collect();
     for (id, _, record) in local {
         let running_spec = running.get(id).map(|running_spec| &**running_spec);
         // The networks of the next start are made in advance.
@@ -366,20 +360,13 @@ fn desired_state(
                 privates.entry(name.clone()).or_insert_with(|| PrivateNet {
                     name: name.clone(),
                     network: network.clone(),
-                    peers: hosts
-                        .iter()
-                        .filter(|(host, _)| **host != me)
-                        .map(|(_, address)| *address)
-                        .collect(),
+                    peers: peers.clone(),
                     names: BTreeMap::new(),
                 });
             }
         }
-        let cards = tap_nics(record.spec(), running_spec).into_iter();
-        for nic in cards {
-            let has_tap =
-                running_spec.is_some_and(|running_spec| running_spec.nics.iter().any(|it| it.name == nic.name));
-            guests.push((has_tap, nic_rules(view, *id, record.spec(), nic)));
+        for nic in tap_nics(record.spec(), running_spec) {
+            guests.push((has_nic(running_spec, nic), nic_rules(view, *id, record.spec(), nic)));
         }
     }
     for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
@@ -396,6 +383,10 @@ fn desired_state(
         uplink: None,
         guests: with_unique_taps(guests),
     }
+}
+
+fn has_nic(spec: Option<&VmSpec>, nic: &Nic) -> bool {
+    spec.is_some_and(|spec| spec.nics.iter().any(|known| known.name == nic.name))
 }
 
 /// Users can find card names that give the same tap name, and nft would refuse all rules of the host for that. The card
@@ -472,13 +463,10 @@ impl AddressCache {
         }
         let known = last.and_then(|(known, _)| known);
         let resolved = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;
-        let found: Vec<IpAddr> = resolved
-            .ok()
-            .and_then(Result::ok)
-            .into_iter()
-            .flatten()
-            .map(|found| found.ip())
-            .collect();
+        let found: Vec<IpAddr> = match resolved {
+            Ok(Ok(found)) => found.map(|found| found.ip()).collect(),
+            _ => Vec::new(),
+        };
         if found.is_empty() && last.is_none_or(|(known, _)| known.is_some()) {
             tracing::warn!(%address, "cannot resolve the address of a host: it might be unreachable on private networks");
         }

@@ -89,6 +89,12 @@ pub struct StartAttempt {
 }
 
 impl StartAttempt {
+    /// Whether the disk is a volume that was never created.
+    pub fn is_new_volume(&self, disk: &Disk) -> bool {
+        disk.own_volume()
+            .is_some_and(|volume| !self.created_volumes.contains(&volume))
+    }
+
     /// The same start, reduced to these disks, to add them to a running VM.
     pub fn with_disks(&self, is_selected: impl Fn(&Disk) -> bool) -> Result<Self, StartError> {
         self.with_devices(is_selected, |_| false)
@@ -163,7 +169,7 @@ pub enum StartError {
     #[error(transparent)]
     Migration(#[from] MigrationError),
     #[error("cannot claim the disks of the VM")]
-    Claim(#[source] ClaimError),
+    Claim(#[from] ClaimError),
     #[error("cannot prepare the disks: {0}")]
     Image(ImageError),
     #[error("cannot test the accelerator: {0}")]
@@ -232,6 +238,12 @@ impl From<StorageError> for StartError {
     }
 }
 
+impl From<PreflightError> for StartError {
+    fn from(refused: PreflightError) -> Self {
+        Self::Refused(vec![refused])
+    }
+}
+
 impl From<ImageError> for StartError {
     fn from(error: ImageError) -> Self {
         match error {
@@ -264,25 +276,19 @@ impl Provisioner {
         cache: Cache,
         deps: ProvisionerDeps,
     ) -> Result<Self, PreflightError> {
-        let ProvisionerDeps {
-            pools,
-            storage,
-            networks,
-            images,
-        } = deps;
         let qemu_img = QemuImg::find(config.qemu_img.as_deref()).await?;
         let disks = DiskContext {
             files: NamedFiles {
                 allow: config.allowed_dirs.clone(),
                 deny: reserved_directories(&kvm, &config),
             },
-            pools,
-            storage,
+            pools: deps.pools,
+            storage: deps.storage,
             kvm,
             qemu_img,
             cache,
             vm_locks: VmDiskLocks::default(),
-            images,
+            images: deps.images,
             storage_address: config.storage_address,
             resync_mb: config.resync_mb,
             backup_percent: config.backup_percent,
@@ -292,7 +298,7 @@ impl Provisioner {
             config,
             uefi: UefiFirmwares::installed(),
             claimant: Arc::new(claimant),
-            networks,
+            networks: deps.networks,
         })
     }
 
@@ -355,8 +361,7 @@ impl Provisioner {
         // The guard has to know where a later host claims the VM, even if this one never gets to write its own claim.
         let (id, pools) = (start.id, self.pools.writable_shared_dirs(&start.spec));
         let claims = tokio::task::spawn_blocking(move || claims::directories(&pools, id)).await;
-        let claims = claims.map_err(|stopped| self.join_error("access", stopped))?;
-        let claims = claims.map_err(StartError::Claim)?;
+        let claims = claims.map_err(|stopped| self.join_error("access", stopped))??;
         let lease = start.leased.map(|incarnation| Lease { incarnation, claims });
         self.finish_plan(start, facts, placed, lease).await
     }
@@ -442,8 +447,7 @@ impl Provisioner {
             let (action, path) = ("create a claim in", self.config.state_dir.clone());
             let source = stopped.into();
             StartError::Claim(ClaimError::Io { action, path, source })
-        })?;
-        let claims = claims.map_err(StartError::Claim)?;
+        })??;
         Ok(Lease { incarnation, claims })
     }
 

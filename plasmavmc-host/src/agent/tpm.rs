@@ -21,8 +21,7 @@ impl Provisioner {
         let Some(state) = self.ensure_tpm_state(start).await? else {
             return Ok(None);
         };
-        let tpm = Tpm::start(&state).await;
-        tpm.map(Some).map_err(|refused| StartError::Refused(vec![refused]))
+        Ok(Some(Tpm::start(&state).await?))
     }
 
     /// The directory with the state of a VM's TPM, which is created if there is none.
@@ -35,10 +34,8 @@ impl Provisioner {
             Some((pool.to_owned(), disk.kept_from))
         });
         let own: Vec<(PathBuf, Option<VmId>)> = own.collect();
-        let Some((pool, kept_from)) = own.first().cloned() else {
-            let refused = PreflightError::new("tpm", PreflightReason::NoVolume);
-            return Err(StartError::Refused(vec![refused]));
-        };
+        let no_volume = || PreflightError::new("tpm", PreflightReason::NoVolume);
+        let (pool, kept_from) = own.first().cloned().ok_or_else(no_volume)?;
         // It stays in the pool in which it was created, while the VM has a disk there.
         let name = tpm_state_name(start.id);
         let candidates: Vec<PathBuf> = own.iter().map(|(pool, _)| pool.join(&name)).collect();

@@ -18,18 +18,12 @@ use super::prepare::{Provisioner, StartAttempt, StartError};
 impl Provisioner {
     /// Creates the volumes that were never created, after everything else about the VM has been checked.
     pub async fn create_disks(&self, start: &StartAttempt) -> Result<(), StartError> {
-        let StartAttempt {
-            spec, created_volumes, ..
-        } = start;
+        let spec = &start.spec;
         let facts = self.host_capabilities(spec).await?;
         // Fails if a pool is not mounted, so that nothing is copied into an empty directory.
         let placed = self.resolve_paths(start).await?;
         self.ensure_images(spec).await?;
-        let is_new = |disk: &Disk| {
-            disk.own_volume()
-                .is_some_and(|volume| !created_volumes.contains(&volume))
-        };
-        let is_kept = |disk: &Disk| is_new(disk) && disk.kept_from.is_some();
+        let is_kept = |disk: &Disk| start.is_new_volume(disk) && disk.kept_from.is_some();
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
             if let Some(deleted) = disk.kept_from {
                 // An image may still be made from it, as it was when its VM was deleted.
@@ -40,7 +34,7 @@ impl Provisioner {
         if let Some(incarnation) = start.leased {
             self.claim(start.id, incarnation, spec).await?;
         }
-        let is_missing = |disk: &Disk| is_new(disk) && !is_kept(disk);
+        let is_missing = |disk: &Disk| start.is_new_volume(disk) && !is_kept(disk);
         let rest = spec.edit(|fields| {
             let missing = fields.disks.iter().filter(|disk| is_missing(disk));
             let missing: Vec<_> = missing.map(|disk| disk.name.clone()).collect();
@@ -69,15 +63,10 @@ impl Provisioner {
 
     /// Grows the volumes of a stopped VM to their desired sizes.
     pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &VmResources) -> Result<(), StartError> {
-        let volumes = spec
-            .disks
-            .iter()
-            .enumerate()
-            .filter(|(_, disk)| disk.own_volume().is_some());
-        for (index, disk) in volumes {
+        let disks = spec.disks.iter().enumerate();
+        for (index, disk) in disks.filter(|(_, disk)| disk.own_volume().is_some()) {
             let field = format!("disks[{index}].size_mb");
-            let resolved = placed.resolve(&field, &disk.location);
-            let (path, _) = resolved.map_err(|refused| StartError::Refused(vec![refused]))?;
+            let (path, _) = placed.resolve(&field, &disk.location)?;
             self.qemu_img.resize(&field, path, disk.format, disk.size_mb).await?;
         }
         Ok(())
@@ -98,15 +87,11 @@ impl Provisioner {
     async fn create_disk(&self, index: usize, disk: &Disk, placed: &VmResources) -> Result<(), StartError> {
         let field = format!("disks[{index}]");
         let location = format!("{field}.location");
-        let (path, _) = placed
-            .resolve(&location, &disk.location)
-            .map_err(|refused| StartError::Refused(vec![refused]))?;
+        let (path, _) = placed.resolve(&location, &disk.location)?;
         let made = match disk.backing.first() {
             Some(image) => {
                 let below = format!("{field}.backing[0].location");
-                let (base, _) = placed
-                    .resolve(&below, &image.location)
-                    .map_err(|refused| StartError::Refused(vec![refused]))?;
+                let (base, _) = placed.resolve(&below, &image.location)?;
                 let base = (base, image.format);
                 let made = self.qemu_img.clone_linked(&below, path, base, Some(disk.size_mb)).await;
                 made.map_err(|error| attribute_to_field(error, &field))
@@ -155,8 +140,7 @@ pub async fn check_volumes_exist(start: &StartAttempt, placed: &VmResources) -> 
 
 /// Adds the layers of a disk that is in use on another host. Only its headers can be checked.
 pub async fn with_layers(placed: VmResources, disk: &Disk) -> Result<VmResources, StartError> {
-    let verified = VerifiedDisk::check(disk, &placed).await;
-    let verified = verified.map_err(|refused| StartError::Refused(vec![refused]))?;
+    let verified = VerifiedDisk::check(disk, &placed).await?;
     Ok(match verified.layers() {
         [] => placed,
         [_] if disk.read_only => placed,

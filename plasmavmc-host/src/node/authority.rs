@@ -13,10 +13,7 @@ use super::LocalNode;
 pub async fn handle(local: &LocalNode, request: &AuthorityRequest) -> Result<AuthorityResponse, ApiError> {
     if !request.ca_key.is_empty() {
         let offered = Authority::from_pem(&request.ca_certificate, &request.ca_key);
-        let offered = offered.map_err(|problem| ApiError::Field {
-            field: "ca_key".to_owned(),
-            problem: format!("was rejected: {problem}"),
-        })?;
+        let offered = offered.map_err(|problem| ApiError::field("ca_key", format!("was rejected: {problem}")))?;
         local.backend.catch_up().await?;
         accept(local, offered)?;
     }

@@ -42,25 +42,11 @@ pub async fn handle(
     permit: ClientPermit,
     mut input: Streaming<ConnectRequest>,
 ) -> Result<ConnectOutputStream, ApiError> {
-    let (first, target) = first_message(&mut input).await?;
-    let vm = local
-        .backend
-        .cache
-        .read(|view| local.backend.find_vm(view, &first.id))?;
+    let (mut first, target) = first_message(&mut input).await?;
+    let vm = local.find_vm(&first.id)?;
     // Errors name the VM.
-    let id = local.backend.cache.read(|view| view.vm_name(vm));
-    open(local, permit, vm, target, ConnectRequest { id, ..first }, input).await
-}
-
-async fn open(
-    local: &LocalNode,
-    permit: ClientPermit,
-    vm: VmId,
-    target: ConnectTarget,
-    first: ConnectRequest,
-    input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin + Send + 'static,
-) -> Result<ConnectOutputStream, ApiError> {
-    let vm_name = first.id.clone();
+    let vm_name = local.backend.cache.read(|view| view.vm_name(vm));
+    first.id.clone_from(&vm_name);
     // Without its QEMU, the address could lead to a machine outside of the cluster. The console ends with QEMU.
     let attached = local.consoles.attach(vm);
     let mut attached = attached.map_err(|error| no_connection(&vm_name, &error.to_string()))?;

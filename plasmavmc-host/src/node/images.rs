@@ -57,6 +57,17 @@ impl ImageParams {
             .finish(read)?
             .ok_or_else(|| ValidationError::new("image", "is incomplete"))
     }
+
+    fn into_pull(self, source: PullSource, format: SourceFormat, replaces: bool) -> ImagePull {
+        ImagePull {
+            source,
+            format,
+            replaces,
+            user: self.user,
+            image: self.image,
+            pool: self.pool,
+        }
+    }
 }
 
 fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
@@ -67,10 +78,10 @@ fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
         Ok(ImageFormat::Vhdx) => Ok(SourceFormat::Vhdx),
         Ok(ImageFormat::Vdi) => Ok(SourceFormat::Vdi),
         Ok(ImageFormat::Iso) => Ok(SourceFormat::Iso),
-        Err(_) => Err(ApiError::Field {
-            field: "format".to_owned(),
-            problem: format!("is {number}, which this version does not support"),
-        }),
+        Err(_) => Err(ApiError::field(
+            "format",
+            format!("is {number}, which this version does not support"),
+        )),
     }
 }
 
@@ -113,10 +124,10 @@ async fn begin(backend: &Backend, images: &ImageManager, pull: ImagePull) -> Res
 fn build_pull(
     backend: &Backend,
     images: &ImageManager,
-    params: ImageParams,
+    mut params: ImageParams,
     request: &PullImageRequest,
 ) -> Result<ImagePull, ApiError> {
-    let given = params.sha256;
+    let given = params.sha256.take();
     Ok(match request.url.as_str() {
         "" => {
             let catalogue = images.catalogue();
@@ -131,33 +142,22 @@ fn build_pull(
             if !request.replace && backend.cache.read(is_other) {
                 return Err(Rejection::needs_admin(format!("replace image {}", params.image)).into());
             }
-            ImagePull {
-                source: PullSource::Url(Download {
-                    url: offer.url.clone(),
-                    checksums: offer.checksums.clone(),
-                    checksum: given.or_else(|| offer.sha256.clone()),
-                }),
-                format: offer.format,
-                user: params.user.or_else(|| Some(offer.user.clone())),
-                replaces: request.replace,
-                image: params.image,
-                pool: params.pool,
-            }
+            let source = PullSource::Url(Download {
+                url: offer.url.clone(),
+                checksums: offer.checksums.clone(),
+                checksum: given.or_else(|| offer.sha256.clone()),
+            });
+            params.user.get_or_insert_with(|| offer.user.clone());
+            params.into_pull(source, offer.format, request.replace)
         }
         url => {
             check_name_available(backend, images, &params.image, url, request.replace)?;
-            ImagePull {
-                source: PullSource::Url(Download {
-                    url: url.to_owned(),
-                    checksums: None,
-                    checksum: given,
-                }),
-                format: parse_format(request.format)?,
-                user: params.user,
-                replaces: request.replace,
-                image: params.image,
-                pool: params.pool,
-            }
+            let source = PullSource::Url(Download {
+                url: url.to_owned(),
+                checksums: None,
+                checksum: given,
+            });
+            params.into_pull(source, parse_format(request.format)?, request.replace)
         }
     })
 }
@@ -191,17 +191,14 @@ pub async fn import(
     mut sent: Streaming<ImportImageRequest>,
     role: Role,
 ) -> Result<api::Operation, ApiError> {
-    let missing = || ApiError::Field {
-        field: "file".to_owned(),
-        problem: "is required: the first message must describe the file".to_owned(),
-    };
+    let missing = || ApiError::field("file", "is required: the first message must describe the file");
     let first = next_message(&mut sent).await?.ok_or_else(missing)?;
     let file: ImportedFile = first.file.ok_or_else(missing)?;
     check_file_name(&file.source)?;
     local.backend.catch_up().await?;
     let may_replace = |view: &ClusterView| check_may_replace(view, role, &file.name, file.replace);
     local.backend.cache.read(may_replace)?;
-    let params = ImageParams::parse(&file.name, &file.pool, &file.user, &file.sha256)?;
+    let mut params = ImageParams::parse(&file.name, &file.pool, &file.user, &file.sha256)?;
     let images = local.images.as_ref().filter(|images| images.has_pool(&params.pool));
     let Some(images) = images else {
         let (host, _) = host_with_pool(&local.backend, &params.pool)?;
@@ -216,24 +213,17 @@ pub async fn import(
         return Err(PullError::InProgress(params.image).into());
     }
     let mut upload = images
-        .begin_upload(&params.pool, file.file_bytes, params.sha256)
+        .begin_upload(&params.pool, file.file_bytes, params.sha256.take())
         .await?;
     upload.write(first.data).await?;
     while let Some(message) = next_message(&mut sent).await? {
         upload.write(message.data).await?;
     }
-    let pull = ImagePull {
-        source: PullSource::Uploaded {
-            file: upload.finish().await?,
-            from: file.source,
-        },
-        format,
-        user: params.user,
-        replaces: file.replace,
-        image: params.image,
-        pool: params.pool,
+    let source = PullSource::Uploaded {
+        file: upload.finish().await?,
+        from: file.source,
     };
-    begin(backend, images, pull).await
+    begin(backend, images, params.into_pull(source, format, file.replace)).await
 }
 
 async fn next_message(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {

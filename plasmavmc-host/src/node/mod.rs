@@ -53,6 +53,12 @@ pub struct LocalNodeInner {
     pub packages: crate::package::PackageInstaller,
 }
 
+impl LocalNode {
+    fn find_vm(&self, reference: &str) -> Result<VmId, ApiError> {
+        self.backend.cache.read(|view| self.backend.find_vm(view, reference))
+    }
+}
+
 impl From<LocalNodeInner> for LocalNode {
     fn from(parts: LocalNodeInner) -> Self {
         Self(Box::new(Box::new(parts)))
@@ -128,39 +134,26 @@ impl LocalHost for LocalNode {
     }
 
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        BackupWorker::start(repository, WorkerRequest::Create)
-            .await
-            .map_err(repository_error)?
-            .receive()
-            .await
-            .map_err(repository_error)
-            .map(drop)
+        let mut worker = start_worker(repository, WorkerRequest::Create).await?;
+        worker.receive().await.map_err(repository_error).map(drop)
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
-        BackupWorker::start(repository, WorkerRequest::List)
-            .await
-            .map_err(repository_error)?
-            .backups()
-            .await
-            .map_err(repository_error)
+        let mut worker = start_worker(repository, WorkerRequest::List).await?;
+        worker.backups().await.map_err(repository_error)
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
-        BackupWorker::start(repository, WorkerRequest::Read { id, with_disks: false })
-            .await
-            .map_err(repository_error)?
-            .read_manifest()
-            .await
-            .map_err(repository_error)
+        let mut worker = start_worker(repository, WorkerRequest::Read { id, with_disks: false }).await?;
+        worker.read_manifest().await.map_err(repository_error)
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        BackupWorker::start(repository, WorkerRequest::Delete { id })
-            .await
-            .map_err(repository_error)?
-            .wait_done()
-            .await
-            .map_err(repository_error)
+        let worker = start_worker(repository, WorkerRequest::Delete { id }).await?;
+        worker.wait_done().await.map_err(repository_error)
     }
+}
+
+async fn start_worker(repository: &Repository, request: WorkerRequest) -> Result<BackupWorker, ApiError> {
+    BackupWorker::start(repository, request).await.map_err(repository_error)
 }

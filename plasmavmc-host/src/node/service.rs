@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_api::console::{ConsoleOutputStream, first_message};
-use plasmavmc_api::error::ApiError;
+use plasmavmc_api::error::{ApiError, RpcResult, respond};
 use plasmavmc_api::guests::ResponseStream as Messages;
 use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_disks::layers::DiskManager;
@@ -55,10 +55,7 @@ impl NodeService {
 impl Node for NodeService {
     type ConsoleStream = ConsoleOutputStream;
 
-    async fn console(
-        &self,
-        request: Request<Streaming<ConsoleInput>>,
-    ) -> Result<Response<Self::ConsoleStream>, Status> {
+    async fn console(&self, request: Request<Streaming<ConsoleInput>>) -> RpcResult<Self::ConsoleStream> {
         let backend = self.local.backend.clone().with_client(request.remote_addr());
         let permit = backend.connection_permit()?;
         let mut input = request.into_inner();
@@ -70,22 +67,14 @@ impl Node for NodeService {
 
     type ConnectStream = Messages<plasmavmc_proto::api::ConnectResponse>;
 
-    async fn connect(
-        &self,
-        request: Request<Streaming<ConnectRequest>>,
-    ) -> Result<Response<Self::ConnectStream>, Status> {
-        let backend = self.local.backend.clone().with_client(request.remote_addr());
-        let permit = backend.connection_permit()?;
-        let output = connect::handle(&self.local, permit, request.into_inner()).await?;
-        Ok(Response::new(output))
+    async fn connect(&self, request: Request<Streaming<ConnectRequest>>) -> RpcResult<Self::ConnectStream> {
+        let permit = self.permit(&request)?;
+        respond(connect::handle(&self.local, permit, request.into_inner()).await)
     }
 
     type FetchImageStream = BoxStream<'static, Result<FetchImageResponse, Status>>;
 
-    async fn fetch_image(
-        &self,
-        request: Request<FetchImageRequest>,
-    ) -> Result<Response<Self::FetchImageStream>, Status> {
+    async fn fetch_image(&self, request: Request<FetchImageRequest>) -> RpcResult<Self::FetchImageStream> {
         let images = self.local.images.as_ref().ok_or(ApiError::Witness)?;
         let pieces = images.send(&request.get_ref().volume).await?;
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
@@ -93,47 +82,34 @@ impl Node for NodeService {
 
     type OpenReplicaStream = BoxStream<'static, Result<OpenReplicaResponse, Status>>;
 
-    async fn open_replica(
-        &self,
-        request: Request<OpenReplicaRequest>,
-    ) -> Result<Response<Self::OpenReplicaStream>, Status> {
+    async fn open_replica(&self, request: Request<OpenReplicaRequest>) -> RpcResult<Self::OpenReplicaStream> {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
         let answers = keepers.open(request.into_inner()).await?;
         Ok(Response::new(ReceiverStream::new(answers).boxed()))
     }
 
-    async fn describe_machine(
-        &self,
-        request: Request<DescribeMachineRequest>,
-    ) -> Result<Response<DescribeMachineResponse>, Status> {
+    async fn describe_machine(&self, request: Request<DescribeMachineRequest>) -> RpcResult<DescribeMachineResponse> {
         let vm = parse_vm_id(&request.get_ref().vm)?;
         let settled = require_disks(&self.local)?.before_migration(vm).await;
         settled.map_err(ApiError::from)?;
-        Ok(Response::new(
-            migration::describe(&self.local.consoles, request.get_ref()).await?,
-        ))
+        respond(migration::describe(&self.local.consoles, request.get_ref()).await)
     }
 
-    async fn seal_replica(
-        &self,
-        request: Request<SealReplicaRequest>,
-    ) -> Result<Response<SealReplicaResponse>, Status> {
+    async fn seal_replica(&self, request: Request<SealReplicaRequest>) -> RpcResult<SealReplicaResponse> {
         let SealReplicaRequest { vm, job } = request.get_ref();
         let (vm, job) = (parse_vm_id(vm)?, job.parse().map_err(ApiError::from)?);
         let sealed = require_disks(&self.local)?.seal_replica(vm, job).await;
-        Ok(Response::new(
-            sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from)?,
-        ))
+        respond(sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from))
     }
 
     type FetchLayersStream = BoxStream<'static, Result<LayerPiece, Status>>;
 
-    async fn fetch_layers(&self, request: Request<LayersRequest>) -> Result<Response<Self::FetchLayersStream>, Status> {
+    async fn fetch_layers(&self, request: Request<LayersRequest>) -> RpcResult<Self::FetchLayersStream> {
         let pieces = require_disks(&self.local)?.send_layers(parse_vm_id(&request.get_ref().vm)?);
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
     }
 
-    async fn list_layers(&self, request: Request<LayersRequest>) -> Result<Response<ListLayersResponse>, Status> {
+    async fn list_layers(&self, request: Request<LayersRequest>) -> RpcResult<ListLayersResponse> {
         let found = require_disks(&self.local)?
             .snapshots(parse_vm_id(&request.get_ref().vm)?)
             .await;
@@ -143,45 +119,25 @@ impl Node for NodeService {
 
     type ImportVmStream = Messages<ImportVmResponse>;
 
-    async fn import_vm(
-        &self,
-        request: Request<Streaming<ImportVmRequest>>,
-    ) -> Result<Response<Self::ImportVmStream>, Status> {
-        Ok(Response::new(
-            transfer::import_vm(
-                require_disks(&self.local)?,
-                &self.local.backend.for_peer_request(&request),
-                request.into_inner(),
-            )
-            .await?,
-        ))
+    async fn import_vm(&self, request: Request<Streaming<ImportVmRequest>>) -> RpcResult<Self::ImportVmStream> {
+        let backend = self.local.backend.for_peer_request(&request);
+        respond(transfer::import_vm(require_disks(&self.local)?, &backend, request.into_inner()).await)
     }
 
     type ExportVmStream = Messages<ExportVmResponse>;
 
-    async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
-        Ok(Response::new(
-            transfer::export_vm(
-                require_disks(&self.local)?,
-                &self.local.backend.for_peer_request(&request),
-                request.get_ref(),
-            )
-            .await?,
-        ))
+    async fn export_vm(&self, request: Request<ExportVmRequest>) -> RpcResult<Self::ExportVmStream> {
+        let backend = self.local.backend.for_peer_request(&request);
+        respond(transfer::export_vm(require_disks(&self.local)?, &backend, request.get_ref()).await)
     }
 
     type ReceiveMemoryStream = BoxStream<'static, Result<Memory, Status>>;
 
-    async fn receive_memory(
-        &self,
-        request: Request<Streaming<Memory>>,
-    ) -> Result<Response<Self::ReceiveMemoryStream>, Status> {
-        Ok(Response::new(
-            migration::receive(&self.local.consoles, request.into_inner()).await?,
-        ))
+    async fn receive_memory(&self, request: Request<Streaming<Memory>>) -> RpcResult<Self::ReceiveMemoryStream> {
+        respond(migration::receive(&self.local.consoles, request.into_inner()).await)
     }
 
-    async fn find_copy(&self, request: Request<FindCopyRequest>) -> Result<Response<FindCopyResponse>, Status> {
+    async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
         let copy = keepers
             .find_replica(&request.get_ref().vm)
@@ -190,136 +146,88 @@ impl Node for NodeService {
         Ok(Response::new(FindCopyResponse { copy }))
     }
 
-    async fn authority(&self, request: Request<AuthorityRequest>) -> Result<Response<AuthorityResponse>, Status> {
-        Ok(Response::new(authority::handle(&self.local, request.get_ref()).await?))
+    async fn authority(&self, request: Request<AuthorityRequest>) -> RpcResult<AuthorityResponse> {
+        respond(authority::handle(&self.local, request.get_ref()).await)
     }
 
-    async fn send_package(
-        &self,
-        request: Request<Streaming<SendPackageRequest>>,
-    ) -> Result<Response<HostPackage>, Status> {
+    async fn send_package(&self, request: Request<Streaming<SendPackageRequest>>) -> RpcResult<HostPackage> {
         upgrade::receive(&self.local, request.into_inner()).await
     }
 
-    async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+    async fn install_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
         upgrade::to_response(self.local.packages.install(&request.get_ref().sha256).await)
     }
 
-    async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+    async fn get_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
         upgrade::to_response(self.local.packages.get(&request.get_ref().sha256).await)
     }
 
-    async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Operation>, Status> {
-        Ok(Response::new(
-            images::pull(
-                &self.local,
-                &self.local.backend.for_peer_request(&request),
-                request.into_inner(),
-            )
-            .await?,
-        ))
+    async fn pull_image(&self, request: Request<PullImageRequest>) -> RpcResult<Operation> {
+        let backend = self.local.backend.for_peer_request(&request);
+        respond(images::pull(&self.local, &backend, request.into_inner()).await)
     }
 
-    async fn create_image(&self, request: Request<CreateImageRequest>) -> Result<Response<Operation>, Status> {
-        Ok(Response::new(
-            images::create(
-                &self.local,
-                &self.local.backend.for_peer_request(&request),
-                &request.into_inner(),
-            )
-            .await?,
-        ))
+    async fn create_image(&self, request: Request<CreateImageRequest>) -> RpcResult<Operation> {
+        let backend = self.local.backend.for_peer_request(&request);
+        respond(images::create(&self.local, &backend, &request.into_inner()).await)
     }
 
-    async fn list_volumes(
-        &self,
-        request: Request<ListVolumesRequest>,
-    ) -> Result<Response<ListVolumesResponse>, Status> {
-        let listed = volumes::list(&self.local, request.get_ref()).await?;
-        Ok(Response::new(listed))
+    async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> RpcResult<ListVolumesResponse> {
+        respond(volumes::list(&self.local, request.get_ref()).await)
     }
 
-    async fn delete_volume(
-        &self,
-        request: Request<DeleteVolumeRequest>,
-    ) -> Result<Response<DeleteVolumeResponse>, Status> {
+    async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> RpcResult<DeleteVolumeResponse> {
         volumes::delete(&self.local, request.get_ref()).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
-    async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
-        Ok(Response::new(guests::check(&self.local, request.into_inner()).await?))
+    async fn check_guest(&self, request: Request<CheckGuestRequest>) -> RpcResult<GuestHealth> {
+        respond(guests::check(&self.local, request.into_inner()).await)
     }
 
-    async fn repair_guest(
-        &self,
-        request: Request<RepairGuestRequest>,
-    ) -> Result<Response<RepairGuestResponse>, Status> {
-        Ok(Response::new(guests::repair(&self.local, request.into_inner()).await?))
+    async fn repair_guest(&self, request: Request<RepairGuestRequest>) -> RpcResult<RepairGuestResponse> {
+        respond(guests::repair(&self.local, request.into_inner()).await)
     }
 
-    async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
-        Ok(Response::new(
-            guests::describe(&self.local, request.into_inner()).await?,
-        ))
+    async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> RpcResult<GuestInfo> {
+        respond(guests::describe(&self.local, request.into_inner()).await)
     }
 
     type ExecInGuestStream = Messages<ExecInGuestResponse>;
 
-    async fn exec_in_guest(
-        &self,
-        request: Request<ExecInGuestRequest>,
-    ) -> Result<Response<Self::ExecInGuestStream>, Status> {
-        let permit = self
-            .local
-            .backend
-            .clone()
-            .with_client(request.remote_addr())
-            .output_permit()?;
-        let output = guests::exec(&self.local, permit, request.into_inner()).await?;
-        Ok(Response::new(output))
+    async fn exec_in_guest(&self, request: Request<ExecInGuestRequest>) -> RpcResult<Self::ExecInGuestStream> {
+        let backend = self.local.backend.clone().with_client(request.remote_addr());
+        let permit = backend.output_permit()?;
+        respond(guests::exec(&self.local, permit, request.into_inner()).await)
     }
 
     type ReadGuestFileStream = Messages<ReadGuestFileResponse>;
 
-    async fn read_guest_file(
-        &self,
-        request: Request<ReadGuestFileRequest>,
-    ) -> Result<Response<Self::ReadGuestFileStream>, Status> {
+    async fn read_guest_file(&self, request: Request<ReadGuestFileRequest>) -> RpcResult<Self::ReadGuestFileStream> {
         let permit = self.permit(&request)?;
-        let output = guests::read(&self.local, permit, request.into_inner()).await?;
-        Ok(Response::new(output))
+        respond(guests::read(&self.local, permit, request.into_inner()).await)
     }
 
     async fn write_guest_file(
         &self,
         request: Request<Streaming<WriteGuestFileRequest>>,
-    ) -> Result<Response<WriteGuestFileResponse>, Status> {
+    ) -> RpcResult<WriteGuestFileResponse> {
         let permit = self.permit(&request)?;
         let mut input = request.into_inner();
         let first = first_message(&mut input, |first| &first.id).await?;
-        let written = guests::write(&self.local, permit, first, input.boxed()).await?;
-        Ok(Response::new(written))
+        respond(guests::write(&self.local, permit, first, input.boxed()).await)
     }
 
-    async fn get_vm_telemetry(
-        &self,
-        request: Request<GetVmTelemetryRequest>,
-    ) -> Result<Response<agent::Telemetry>, Status> {
-        let id = &request.get_ref().id;
-        let vm = self
-            .local
-            .backend
-            .cache
-            .read(|view| self.local.backend.find_vm(view, id))?;
+    async fn get_vm_telemetry(&self, request: Request<GetVmTelemetryRequest>) -> RpcResult<agent::Telemetry> {
+        let vm = self.local.find_vm(&request.get_ref().id)?;
         Ok(Response::new(telemetry::get(&self.local, vm, request.get_ref())?))
     }
 
-    async fn list_usage(&self, _: Request<ListUsageRequest>) -> Result<Response<VmUsages>, Status> {
+    async fn list_usage(&self, _: Request<ListUsageRequest>) -> RpcResult<VmUsages> {
         Ok(Response::new(telemetry::list_usage(&self.local)))
     }
 
-    async fn listening(&self, _: Request<ListeningRequest>) -> Result<Response<ListeningResponse>, Status> {
+    async fn listening(&self, _: Request<ListeningRequest>) -> RpcResult<ListeningResponse> {
         let member = self.local.node.member().map_err(ApiError::from)?;
         Ok(Response::new(ListeningResponse {
             cluster_id: member.cluster_id().to_owned(),

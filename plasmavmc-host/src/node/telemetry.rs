@@ -41,10 +41,7 @@ pub fn latest(local: &LocalNode, vm: VmId) -> Option<Telemetry> {
 
 /// What is known of all VMs on this host, with their names.
 pub fn list(local: &LocalNode) -> Vec<(String, Telemetry)> {
-    let name = |view: &ClusterView, vm: VmId| {
-        let record = view.vms.get(&vm)?.record.as_ref()?;
-        Some(record.value.spec().name.to_string())
-    };
+    let name = |view: &ClusterView, vm: VmId| Some(view.vms.get(&vm)?.name()?.to_string());
     let vms = local.consoles.vms().into_iter();
     vms.filter_map(|vm| Some((local.backend.cache.read(|view| name(view, vm))?, current(local, vm)?)))
         .collect()

@@ -48,10 +48,7 @@ fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// Returns what it prints. `what` says what its failure means.
 async fn run(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
-    let failed = |output_text| PackageError::Program {
-        what,
-        said: output_text,
-    };
+    let failed = |said| PackageError::Program { what, said };
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -87,22 +84,16 @@ pub async fn installed() -> Result<InstalledPackage, PackageError> {
 }
 
 pub async fn field(package: &Path, name: &str) -> Result<String, PackageError> {
-    run(
-        "the file is not a Debian package",
-        command("dpkg-deb").arg("--field").arg(package).arg(name),
-    )
-    .await
+    let mut query = command("dpkg-deb");
+    query.arg("--field").arg(package).arg(name);
+    run("the file is not a Debian package", &mut query).await
 }
 
 /// Also true if the comparison fails.
 pub async fn is_older(version: &str, than: &str) -> bool {
     let mut compare = command("dpkg");
-    run(
-        "the version is older",
-        compare.args(["--compare-versions", version, "ge", than]),
-    )
-    .await
-    .is_err()
+    compare.args(["--compare-versions", version, "ge", than]);
+    run("the version is older", &mut compare).await.is_err()
 }
 
 pub async fn simulate_install(package: &Path) -> Result<(), PackageError> {

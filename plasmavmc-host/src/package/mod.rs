@@ -242,10 +242,8 @@ async fn check(directory: &Path, sha256: &str) -> Result<VerifiedPackage, Packag
     if name != debian::NAME {
         return Err(PackageError::WrongPackage(name));
     }
-    let (has, version) = (
-        debian::installed().await?.version,
-        debian::field(&package, "Version").await?,
-    );
+    let has = debian::installed().await?.version;
+    let version = debian::field(&package, "Version").await?;
     if debian::is_older(&version, &has).await {
         return Err(PackageError::Downgrade { has, offered: version });
     }

@@ -49,20 +49,15 @@ pub async fn connect(
 ) -> Result<BTreeMap<ShortName, String>, NetError> {
     let mut refused = BTreeMap::new();
     for network in &desired.vlans {
-        let connected = match observed.batch_for(network, desired) {
-            Ok(batch) => IP.run(&["-batch", "-"], &batch).await,
-            Err(reason) => {
-                refused.insert(network.name.clone(), reason);
-                continue;
-            }
+        let reason = match observed.batch_for(network, desired) {
+            Ok(batch) => match IP.run(&["-batch", "-"], &batch).await {
+                Ok(_) => continue,
+                Err(NetError::Failed { message, .. }) => add_hint(message),
+                Err(error) => return Err(error),
+            },
+            Err(reason) => reason,
         };
-        match connected {
-            Ok(_) => {}
-            Err(NetError::Failed { message, .. }) => {
-                refused.insert(network.name.clone(), add_hint(message));
-            }
-            Err(error) => return Err(error),
-        }
+        refused.insert(network.name.clone(), reason);
     }
     Ok(refused)
 }
@@ -105,13 +100,7 @@ impl ObservedLinks {
         match link.kind() {
             None | Some("bond" | "team") => Some(link),
             Some("vlan") => self.underlying_card(self.link(link.lower.as_deref()?)?),
-            Some("bridge") => {
-                let mut ports = self.links.iter();
-                ports.find_map(|port| match port.master.as_deref() == Some(link.name.as_str()) {
-                    true => self.underlying_card(port),
-                    false => None,
-                })
-            }
+            Some("bridge") => self.ports(&link.name).find_map(|port| self.underlying_card(port)),
             _ => None,
         }
     }
@@ -177,9 +166,7 @@ impl ObservedLinks {
     }
 
     fn has_guests_in(&self, vlan: VlanId) -> bool {
-        let (bridge, link) = (vlan.bridge(), vlan.link());
-        let mut ports = self.links.iter();
-        ports.any(|port| port.master.as_deref() == Some(bridge.as_str()) && port.name != link)
+        self.ports(vlan.bridge().as_str()).any(|port| port.name != vlan.link())
     }
 }
 

@@ -127,11 +127,9 @@ impl SharedPoolProbes {
 pub fn live_peers(view: &ClusterView, pool: &PoolName, me: HostId) -> LivePeers {
     let others = view.hosts.iter().filter(|(id, _)| **id != me);
     let alive = others.filter_map(|(id, host_view)| {
-        let (record, session, heartbeat) = (
-            host_view.record.as_ref()?,
-            host_view.session.as_ref()?,
-            host_view.heartbeat.as_ref()?,
-        );
+        let record = host_view.record.as_ref()?;
+        let session = host_view.session.as_ref()?;
+        let heartbeat = host_view.heartbeat.as_ref()?;
         let facts = &heartbeat.value.facts;
         let other = PoolPeer {
             name: record.value.name().to_string(),

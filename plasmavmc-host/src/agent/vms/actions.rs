@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use plasmavmc_core::reconcile::{CommandOutcome, HostAction, HostSnapshot, HostWrite, MachineActivity, WriteKind};
+use futures::future::{BoxFuture, FutureExt};
+use plasmavmc_core::reconcile::{HostAction, HostSnapshot, HostWrite, MachineActivity, WriteKind};
 use plasmavmc_disks::pools::storage;
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_store::chain::error_chain;
@@ -14,11 +14,11 @@ use plasmavmc_types::{AgentPolicy, AttemptId, VmId};
 use tokio::time::Instant;
 
 use super::disks::start_params;
-use super::entry::{RunningAction, TrackedMachine, fresh_attempt, resource_usage};
+use super::entry::{NextAttempt, RunningAction, TrackedMachine, resource_usage};
 use super::guest::ObservedGuest;
 use super::observe::{identify_process, observe};
 use super::ready::ReadinessState;
-use super::work::{FailedStart, HostEvent};
+use super::work::{ActionResult, FailedStart, HostEvent, Watcher, spawn_watcher};
 use super::{VmManager, health, migrate, work};
 use crate::agent::prepare::StartAttempt;
 
@@ -92,21 +92,18 @@ impl VmManager {
     }
 
     /// Starts work on the machine of an attempt, if it is still there.
-    pub(super) fn spawn_action<F>(
+    pub(super) fn spawn_action<F, E: std::error::Error + 'static>(
         &mut self,
         vm: VmId,
         attempt: AttemptId,
         activity: MachineActivity,
         work: impl FnOnce(Machine) -> F,
     ) where
-        F: Future<Output = Result<(), String>> + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
     {
         if let Some(work) = self.machine_of(vm, attempt).map(work) {
-            let action_id = self.begin_action(vm, activity);
-            self.spawn(async move {
-                let result = work.await;
-                HostEvent::ActionFinished { vm, action_id, result }
-            });
+            let work = async move { ActionResult::Machine(work.await.map_err(|error| error_chain(&error))) };
+            self.spawn_activity(vm, activity, work);
         }
     }
 
@@ -115,10 +112,16 @@ impl VmManager {
         self.last_action_id
     }
 
-    pub(super) fn begin_action(&mut self, vm: VmId, activity: MachineActivity) -> u64 {
+    /// Makes this work the action in progress of a VM.
+    pub(super) fn spawn_activity(
+        &mut self,
+        vm: VmId,
+        activity: MachineActivity,
+        work: impl Future<Output = ActionResult> + Send + 'static,
+    ) {
         let action_id = self.next_action_id();
         self.entries.entry(vm).or_default().in_progress = Some(RunningAction { activity, action_id });
-        action_id
+        self.spawn(work.map(move |result| HostEvent::ActionFinished { vm, action_id, result }));
     }
 
     /// Starts a task that ends with the host agent, and sends its result to the loop.
@@ -151,7 +154,7 @@ impl VmManager {
         let step = match kind {
             WriteKind::Claim(attempt) => {
                 entry.claimed = Some(attempt);
-                entry.new_attempt = fresh_attempt();
+                entry.new_attempt = NextAttempt::default();
                 failpoint::CLAIM
             }
             WriteKind::ClaimCommand(operation) => {
@@ -178,7 +181,6 @@ impl VmManager {
     fn launch(&mut self, start: StartAttempt) {
         let vm = start.id;
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
-        let action_id = self.begin_action(vm, MachineActivity::Launch);
         let entry = self.entries.entry(vm).or_default();
         entry.claimed = None;
         (entry.launch_failed, entry.failed_changes) = (None, None);
@@ -187,21 +189,14 @@ impl VmManager {
         entry.starts_paused = start.spec.start_paused;
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let keepers = self.deps.keepers.clone();
-        self.spawn(async move {
-            let result = work::start(provisioner, keepers, permits, start).await;
-            HostEvent::Launched { vm, action_id, result }
-        });
+        let launched = work::start(provisioner, keepers, permits, start);
+        self.spawn_activity(vm, MachineActivity::Launch, launched.map(ActionResult::Launched));
     }
 
     /// Forgets a machine that has ended, after everything about it was written.
     fn clear(&mut self, vm: VmId, attempt: AttemptId) {
         let entry = self.entries.entry(vm).or_default();
-        if entry
-            .tracked
-            .as_ref()
-            .is_some_and(|tracked| tracked.state.attempt == attempt)
-        {
-            entry.tracked = None;
+        if entry.tracked.take_if(|it| it.state.attempt == attempt).is_some() {
             self.deps.consoles.remove(vm);
         }
         self.dirty.insert(vm);
@@ -212,59 +207,19 @@ impl VmManager {
         match news {
             HostEvent::HostShutdown { until_ms, executing } => drop(executing.send(self.begin_host_shutdown(until_ms))),
             HostEvent::WriteFinished { vm, action_id, result } => self.on_write_finished(vm, action_id, result),
-            HostEvent::Launched { vm, action_id, result } => {
-                if self.finish_action(vm, action_id) {
-                    self.on_launched(vm, result);
-                }
-            }
-            HostEvent::VolumesChanged { vm, action_id, outcome } => {
-                if self.finish_action(vm, action_id) {
-                    self.on_volumes_changed(vm, outcome);
-                }
-            }
             HostEvent::VolumeDeleted { vm, volume } => self.forget_volume(vm, &volume),
-            HostEvent::DevicesChanged {
-                vm,
-                action_id,
-                generation,
-                changes,
-                failed_changes,
-            } => {
-                if self.finish_action(vm, action_id) {
-                    self.on_devices_changed(vm, generation, &changes, failed_changes);
-                }
-            }
             HostEvent::ActionFinished { vm, action_id, result } => {
-                if !self.finish_action(vm, action_id) {
-                    return;
-                }
-                match result {
-                    Ok(()) => self.entries.entry(vm).or_default().failures = 0,
-                    Err(error) => {
-                        tracing::warn!(%vm, error, "VM action failed");
-                        self.back_off(vm);
-                    }
-                }
-            }
-            HostEvent::PowerActionFinished { vm, action_id, outcome } => {
                 if self.finish_action(vm, action_id) {
-                    self.on_power_action_finished(vm, outcome);
+                    self.on_action_finished(vm, result);
                 }
             }
-            HostEvent::MigrationProgress {
-                vm,
-                finished_action,
-                sending,
-            } => self.on_migration_progress(vm, finished_action, sending),
+            HostEvent::MigrationProgress { vm, sending } => {
+                self.dirty.insert(vm);
+                self.entries.entry(vm).or_default().sending = Some(sending);
+            }
             HostEvent::Frozen { vm, attempt } => self.on_frozen(vm, attempt),
             HostEvent::LeaseActionFinished { vm, action_id, result } => {
                 self.on_lease_action_finished(vm, action_id, result)
-            }
-            HostEvent::AdoptionRetried { vm, action_id, found } => {
-                if self.finish_action(vm, action_id) {
-                    self.entries.entry(vm).or_default().adoption_failed = None;
-                    self.register_adopted(found);
-                }
             }
             HostEvent::StateChanged { vm, attempt } => {
                 if let Some(tracked) = self.tracked_machine(vm, attempt) {
@@ -277,12 +232,39 @@ impl VmManager {
         }
     }
 
-    fn on_power_action_finished(&mut self, vm: VmId, outcome: Option<CommandOutcome>) {
-        let has_outcome = outcome.is_some();
-        self.entries.entry(vm).or_default().outcome = outcome;
-        // Another change interfered: the view shows it in a moment.
-        if !has_outcome {
-            self.back_off(vm);
+    fn on_action_finished(&mut self, vm: VmId, result: ActionResult) {
+        let entry = self.entries.entry(vm).or_default();
+        match result {
+            ActionResult::Launched(Ok(machine)) => {
+                let starts_paused = entry.starts_paused;
+                self.track_machine(vm, machine, ObservedGuest::default(), starts_paused);
+            }
+            ActionResult::Launched(Err(failed)) => self.on_launch_failed(vm, failed),
+            ActionResult::VolumesChanged(attempt, Ok(volumes)) => entry.volumes = Some((attempt, volumes)),
+            ActionResult::VolumesChanged(_, Err(failed)) => {
+                self.on_launch_failed(vm, failed);
+                self.back_off(vm);
+            }
+            ActionResult::DevicesChanged(generation, tried, failed) => {
+                self.on_devices_changed(vm, generation, &tried, failed)
+            }
+            ActionResult::Machine(Ok(())) => entry.failures = 0,
+            ActionResult::Machine(Err(error)) => {
+                tracing::warn!(%vm, error, "VM action failed");
+                self.back_off(vm);
+            }
+            ActionResult::Power(outcome) => {
+                entry.outcome = outcome;
+                // Another change interfered: the view shows it in a moment.
+                if entry.outcome.is_none() {
+                    self.back_off(vm);
+                }
+            }
+            ActionResult::MigrationSent(operation, transfer) => entry.sending = Some((operation, transfer)),
+            ActionResult::AdoptionRetried(found) => {
+                entry.adoption_failed = None;
+                self.register_adopted(found);
+            }
         }
     }
 
@@ -291,16 +273,6 @@ impl VmManager {
             tracked.guest = guest;
             tracked.refresh();
             self.dirty.insert(vm);
-        }
-    }
-
-    fn on_launched(&mut self, vm: VmId, result: Result<Machine, FailedStart>) {
-        match result {
-            Ok(machine) => {
-                let starts_paused = self.entries.entry(vm).or_default().starts_paused;
-                self.track_machine(vm, machine, ObservedGuest::default(), starts_paused);
-            }
-            Err(failed) => self.on_launch_failed(vm, failed),
         }
     }
 
@@ -334,14 +306,10 @@ impl VmManager {
     }
 
     fn on_write_finished(&mut self, vm: VmId, action_id: u64, result: Result<u64, WriteError>) {
-        let Some(entry) = self
-            .entries
-            .get_mut(&vm)
-            .filter(|entry| entry.pending_write == Some(action_id))
-        else {
+        let Some(entry) = self.entries.get_mut(&vm) else { return };
+        if entry.pending_write.take_if(|pending| *pending == action_id).is_none() {
             return;
-        };
-        entry.pending_write = None;
+        }
         self.dirty.insert(vm);
         match result {
             Ok(revision) => {
@@ -375,31 +343,23 @@ impl VmManager {
             guest,
             ready: ReadinessState::default(),
             starts_paused,
-            state_watcher: Some(watching),
+            _state_watcher: Some(watching),
             agent_probe: None,
         });
         self.dirty.insert(vm);
         tracing::debug!(%vm, %attempt, pid, "tracking the QEMU process");
     }
 
-    fn watch_state(&self, vm: VmId, machine: &Machine) -> tokio::task::AbortHandle {
+    fn watch_state(&self, vm: VmId, machine: &Machine) -> Watcher {
         let (mut state, attempt, news) = (machine.state(), machine.key().attempt, self.events.clone());
-        let cancel = self.cancel.clone();
-        let watching = async move {
+        spawn_watcher(&self.tasks, &self.cancel, async move {
             while state.changed().await.is_ok() {
                 let is_gone = matches!(state.borrow().phase, QemuPhase::Gone(_));
                 if news.send(HostEvent::StateChanged { vm, attempt }).await.is_err() || is_gone {
                     return;
                 }
             }
-        };
-        let task = self.tasks.spawn(task::boxed(async move {
-            tokio::select! {
-                () = cancel.cancelled() => {}
-                () = watching => {}
-            }
-        }));
-        task.abort_handle()
+        })
     }
 
     /// Checks the guest agent of a VM for as long as the VM should have one.
@@ -417,9 +377,7 @@ impl VmManager {
                 }
             }
             (_, false, true) => {
-                if let Some(probe) = tracked.agent_probe.take() {
-                    probe.abort();
-                }
+                tracked.agent_probe = None;
                 tracked.guest = ObservedGuest::default();
                 tracked.refresh();
             }
@@ -427,8 +385,8 @@ impl VmManager {
         }
     }
 
-    fn watch_agent(&self, vm: VmId, machine: &Machine, known: ObservedGuest) -> tokio::task::AbortHandle {
-        let (attempt, news, cancel) = (machine.key().attempt, self.events.clone(), self.cancel.clone());
+    fn watch_agent(&self, vm: VmId, machine: &Machine, known: ObservedGuest) -> Watcher {
+        let (attempt, news) = (machine.key().attempt, self.events.clone());
         let has_cloud_init_ended = |guest: &ObservedGuest| guest.facts.cloud_init_errors.is_some();
         let (set_up, is_set_up) = tokio::sync::watch::channel(has_cloud_init_ended(&known));
         let (installer, machine) = (self.deps.installer.clone(), machine.clone());
@@ -438,13 +396,11 @@ impl VmManager {
             // An error means that the loop has ended.
             async move { drop(news.send(HostEvent::GuestStatus { vm, attempt, guest }).await) }
         });
-        let task = self.tasks.spawn(task::boxed(async move {
+        spawn_watcher(&self.tasks, &self.cancel, async move {
             tokio::select! {
-                () = cancel.cancelled() => {}
                 () = following => {}
                 () = installer.ensure_each_boot(vm, &machine, is_set_up) => {}
             }
-        }));
-        task.abort_handle()
+        })
     }
 }

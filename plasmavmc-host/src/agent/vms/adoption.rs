@@ -14,12 +14,12 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Key, failpoint, kv_key};
 use plasmavmc_types::{AttemptId, ObservedState, VmId};
 
-use super::VmManager;
 use super::entry::{TrackedMachine, resource_usage};
 use super::guest::ObservedGuest;
 use super::observe::observe_exited;
 use super::ready::ReadinessState;
-use super::work::HostEvent;
+use super::work::ActionResult;
+use super::{VmManager, VmManagerDeps};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,11 +39,10 @@ impl VmManager {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         };
-        let found = (report.machines.len(), report.exited.len(), report.skipped.len());
         tracing::info!(
-            running = found.0,
-            ended = found.1,
-            left_alone = found.2,
+            running = report.machines.len(),
+            ended = report.exited.len(),
+            left_alone = report.skipped.len(),
             "adopted existing VMs"
         );
         self.catch_up().await;
@@ -52,15 +51,11 @@ impl VmManager {
 
     /// Waits until the view shows everything that was committed before now.
     async fn catch_up(&self) {
-        let key = kv_key(&Key::Session(self.deps.host));
+        let VmManagerDeps { host, kv, cache, .. } = &self.deps;
+        let key = kv_key(&Key::Session(*host));
         loop {
-            match self.deps.kv.get(key.clone(), Consistency::Linearizable).await {
-                Ok(answer) => match self
-                    .deps
-                    .cache
-                    .wait_for_revision(answer.revision, CATCH_UP_TIMEOUT)
-                    .await
-                {
+            match kv.get(key.clone(), Consistency::Linearizable).await {
+                Ok(answer) => match cache.wait_for_revision(answer.revision, CATCH_UP_TIMEOUT).await {
                     Ok(()) => return,
                     Err(error) => tracing::warn!(%error, "this server has not caught up with the store"),
                 },
@@ -89,7 +84,7 @@ impl VmManager {
                 guest: ObservedGuest::default(),
                 ready: ReadinessState::default(),
                 starts_paused: false,
-                state_watcher: None,
+                _state_watcher: None,
                 agent_probe: None,
             });
         }
@@ -121,16 +116,10 @@ impl VmManager {
     fn should_stay_paused(&self, vm: VmId, attempt: AttemptId) -> bool {
         self.deps.cache.read(|view| {
             let Some(vm) = view.vms.get(&vm) else { return false };
-            let status = vm.status.as_ref().map(|status| &status.value);
-            match status
-                .filter(|status| status.attempt == attempt)
-                .map(|status| &status.state)
-            {
-                Some(ObservedState::Paused { .. }) => true,
-                Some(ObservedState::Starting) => vm
-                    .record
-                    .as_ref()
-                    .is_some_and(|record| record.value.spec().start_paused),
+            let status = vm.status.as_ref().filter(|status| status.value.attempt == attempt);
+            match (status.map(|status| &status.value.state), &vm.record) {
+                (Some(ObservedState::Paused { .. }), _) => true,
+                (Some(ObservedState::Starting), Some(record)) => record.value.spec().start_paused,
                 _ => false,
             }
         })
@@ -146,35 +135,21 @@ impl VmManager {
 
     /// Rechecks the VMs that could not be adopted: they may have exited or become adoptable.
     pub(super) fn retry_adoptions(&mut self) {
-        let left: Vec<VmId> = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.adoption_failed.is_some())
-            .map(|(vm, _)| *vm)
-            .collect();
-        for vm in left {
-            let is_busy = self.entries.get(&vm).is_some_and(|entry| entry.in_progress.is_some());
-            if is_busy {
-                continue;
-            }
+        for vm in self.vms_where(|entry| entry.adoption_failed.is_some() && entry.in_progress.is_none()) {
             self.retry_adoption(vm, Duration::ZERO);
         }
     }
 
     /// Checks after a delay whether the VM has exited or can be adopted. No other action runs on the VM meanwhile.
     pub(super) fn retry_adoption(&mut self, vm: VmId, after: Duration) {
-        let action_id = self.begin_action(vm, MachineActivity::CleanUp);
         let kvm = self.deps.provisioner.kvm.clone();
-        self.spawn(async move {
+        self.spawn_activity(vm, MachineActivity::CleanUp, async move {
             tokio::time::sleep(after).await;
-            let found = match adopt::adopt_one(&kvm, vm).await {
-                Ok(found) => found,
-                Err(error) => AdoptionReport {
-                    skipped: [(vm, error_chain(&error))].into(),
-                    ..AdoptionReport::default()
-                },
-            };
-            HostEvent::AdoptionRetried { vm, action_id, found }
+            let found = adopt::adopt_one(&kvm, vm).await.unwrap_or_else(|error| AdoptionReport {
+                skipped: [(vm, error_chain(&error))].into(),
+                ..AdoptionReport::default()
+            });
+            ActionResult::AdoptionRetried(found)
         });
     }
 }

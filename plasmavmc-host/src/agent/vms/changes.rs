@@ -63,20 +63,21 @@ impl VmManager {
             let seen = entry.tracked.as_ref().map(|holding| holding.state.observed);
             seen == Some(MachinePhase::Frozen)
         };
-        let frozen = self.entries.iter().filter(|(_, entry)| is_frozen(entry));
-        let frozen: Vec<VmId> = frozen.map(|(vm, _)| *vm).collect();
-        self.dirty.extend(frozen);
+        self.dirty.extend(self.vms_where(is_frozen));
+    }
+
+    pub(super) fn vms_where(&self, is_selected: impl Fn(&VmEntry) -> bool) -> Vec<VmId> {
+        let selected = self.entries.iter().filter(|(_, entry)| is_selected(entry));
+        selected.map(|(vm, _)| *vm).collect()
     }
 
     /// Marks all VMs that are on this host, or should be.
     pub(super) fn mark_all_dirty(&mut self) {
         let host = self.deps.host;
-        let placed: Vec<VmId> = self.deps.cache.read(|view| {
-            let vms = view.vms.iter();
-            let here = vms.filter(|(_, vm)| vm.involves_host(host));
-            here.map(|(vm, _)| *vm).collect()
+        self.deps.cache.read(|view| {
+            let here = view.vms.iter().filter(|(_, vm)| vm.involves_host(host));
+            self.dirty.extend(here.map(|(vm, _)| *vm));
         });
-        self.dirty.extend(placed);
         self.dirty.extend(self.entries.keys());
         self.dirty.extend(self.deps.keepers.vms());
     }

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::VmManager;
 use super::disks::start_params;
-use super::work::{FailedStart, HostEvent, failure_kind, with_launch_permit};
+use super::work::{ActionResult, FailedStart, failure_kind, with_launch_permit};
 use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
 
 impl VmManager {
@@ -33,21 +33,14 @@ impl VmManager {
         };
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
         self.entries.entry(vm).or_default().locations = locations;
-        let action_id = self.begin_action(vm, MachineActivity::ChangeDevice);
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let change = change.clone();
-        self.spawn(async move {
+        self.spawn_activity(vm, MachineActivity::ChangeDevice, async move {
             let changed = change_device(&provisioner, &permits, &machine, &start, &change);
             let unchanged = failpoint::DEVICE.around(changed).await.err();
             let unchanged =
                 unchanged.map(|error| failed_change(change.clone(), is_transient(&error), &error_chain(&error)));
-            HostEvent::DevicesChanged {
-                vm,
-                action_id,
-                generation: start.generation,
-                changes: vec![change],
-                failed_changes: unchanged.into_iter().collect(),
-            }
+            ActionResult::DevicesChanged(start.generation, vec![change], unchanged.into_iter().collect())
         });
     }
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use plasmavmc_core::reconcile::{HostAction, HostSnapshot, LaunchFailure, LaunchFailureKind, MachineActivity};
 use plasmavmc_disks::pools::storage;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{AttemptId, Disk, VmId, VmStatus, Volume};
+use plasmavmc_types::{AttemptId, VmId, VmStatus, Volume};
 
 use super::devices::failed_disk_additions;
-use super::work::{FailedStart, HostEvent};
+use super::work::{ActionResult, FailedStart};
 use super::{VmManager, work};
 use crate::agent::prepare::StartAttempt;
 
@@ -19,60 +19,28 @@ impl VmManager {
         let runs = self.machine_of(vm, attempt).is_some();
         if runs {
             // The running QEMU already has the others.
-            let is_new = |disk: &Disk| {
-                disk.own_volume()
-                    .is_some_and(|volume| !status.volumes.contains(&volume))
-            };
-            match start.with_disks(is_new) {
+            match start.with_disks(|disk| start.is_new_volume(disk)) {
                 Ok(only_new) => start = only_new,
                 Err(error) => tracing::warn!(%vm, %error, "cannot determine which disks are new"),
             }
         }
-        let action_id = self.begin_action(vm, MachineActivity::CreateDisks);
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
         let entry = self.entries.entry(vm).or_default();
         entry.launch_failed = None;
         entry.locations = locations;
         let volumes = status.volumes_with(start.spec.own_volumes());
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
-        self.spawn(async move {
+        self.spawn_activity(vm, MachineActivity::CreateDisks, async move {
             let made = work::create_disks(provisioner, permits, start.clone()).await;
             match made {
                 Err(failed) if runs => {
                     let failed_changes = failed_disk_additions(&start, &failed);
-                    HostEvent::DevicesChanged {
-                        vm,
-                        action_id,
-                        generation,
-                        changes: failed_changes
-                            .iter()
-                            .map(|failed_changes| failed_changes.change.clone())
-                            .collect(),
-                        failed_changes,
-                    }
+                    let changes = failed_changes.iter().map(|failed| failed.change.clone()).collect();
+                    ActionResult::DevicesChanged(generation, changes, failed_changes)
                 }
-                made => HostEvent::VolumesChanged {
-                    vm,
-                    action_id,
-                    outcome: (attempt, made.map(|()| volumes)),
-                },
+                made => ActionResult::VolumesChanged(attempt, made.map(|()| volumes)),
             }
         });
-    }
-
-    /// Handles the result of creating or removing volumes.
-    pub(super) fn on_volumes_changed(
-        &mut self,
-        vm: VmId,
-        (attempt, result): (AttemptId, Result<BTreeSet<Volume>, FailedStart>),
-    ) {
-        match result {
-            Ok(volumes) => self.entries.entry(vm).or_default().volumes = Some((attempt, volumes)),
-            Err(failed) => {
-                self.on_launch_failed(vm, failed);
-                self.back_off(vm);
-            }
-        }
     }
 
     /// Removes a deleted volume from the status of its VM, if the VM is on this host.
@@ -94,30 +62,21 @@ impl VmManager {
     pub(super) fn remove_disks(&mut self, vm: VmId, attempt: AttemptId, snapshot: &HostSnapshot) {
         let status = snapshot.vms.get(&vm).and_then(|vm| vm.stored.status.as_ref());
         let volumes = status.map(|status| status.value.volumes.clone()).unwrap_or_default();
-        let action_id = self.begin_action(vm, MachineActivity::RemoveDisks);
         let provisioner = Arc::clone(&self.deps.provisioner);
-        self.spawn(async move {
-            match provisioner.remove_disks(vm, volumes).await {
-                Ok(()) => HostEvent::VolumesChanged {
-                    vm,
-                    action_id,
-                    outcome: (attempt, Ok(BTreeSet::new())),
-                },
-                Err(error) => {
-                    let failure = LaunchFailure {
-                        attempt,
-                        kind: LaunchFailureKind::NoDisks,
-                        text: error_chain(&error),
-                    };
-                    tracing::warn!(%vm, "failed to remove the disks of a deleted VM: {}", failure.text);
-                    let failed = FailedStart {
-                        failure,
-                        has_leftovers: false,
-                    };
-                    let outcome = (attempt, Err(failed));
-                    HostEvent::VolumesChanged { vm, action_id, outcome }
+        self.spawn_activity(vm, MachineActivity::RemoveDisks, async move {
+            let removed = provisioner.remove_disks(vm, volumes).await.map_err(|error| {
+                let failure = LaunchFailure {
+                    attempt,
+                    kind: LaunchFailureKind::NoDisks,
+                    text: error_chain(&error),
+                };
+                tracing::warn!(%vm, "failed to remove the disks of a deleted VM: {}", failure.text);
+                FailedStart {
+                    failure,
+                    has_leftovers: false,
                 }
-            }
+            });
+            ActionResult::VolumesChanged(attempt, removed.map(|()| BTreeSet::new()))
         });
     }
 }

@@ -11,13 +11,13 @@ use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor};
 use plasmavmc_disks::replicas::QemuPresence;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{AttemptId, Generation, OperationId, QemuProcess, Usage, VmSpec, Volume};
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::guest::ObservedGuest;
 use super::observe::observe;
 use super::ready::ReadinessState;
+use super::work::Watcher;
 
 /// A machine on this host, or what is known of one that ended while no server was running.
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub struct TrackedMachine {
     /// Its guest has to stay paused until it is resumed for the first time.
     pub starts_paused: bool,
     /// The task that watches its state.
-    pub state_watcher: Option<AbortHandle>,
+    pub _state_watcher: Option<Watcher>,
     /// The task that checks its guest agent.
-    pub agent_probe: Option<AbortHandle>,
+    pub agent_probe: Option<Watcher>,
 }
 
 impl TrackedMachine {
@@ -47,13 +47,6 @@ impl TrackedMachine {
     }
 }
 
-impl Drop for TrackedMachine {
-    fn drop(&mut self) {
-        let followers = [&self.state_watcher, &self.agent_probe];
-        followers.into_iter().flatten().for_each(AbortHandle::abort);
-    }
-}
-
 /// An action in progress. Its ID distinguishes it from earlier actions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunningAction {
@@ -61,7 +54,7 @@ pub struct RunningAction {
     pub action_id: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct VmEntry {
     pub tracked: Option<TrackedMachine>,
     pub adoption_failed: Option<String>,
@@ -92,7 +85,7 @@ pub struct VmEntry {
     pub outcome: Option<CommandOutcome>,
     pub incoming_attempt: Option<AttemptId>,
     pub sending: Option<(OperationId, TransferState)>,
-    pub new_attempt: AttemptId,
+    pub new_attempt: NextAttempt,
     pub seen_revision: u64,
     /// The store has no record of the VM.
     pub is_orphan: bool,
@@ -108,42 +101,14 @@ pub struct VmEntry {
     pub resume_not_before: Option<Instant>,
 }
 
-impl Default for VmEntry {
-    fn default() -> Self {
-        Self {
-            tracked: None,
-            adoption_failed: None,
-            in_progress: None,
-            lease_action: None,
-            pending_write: None,
-            expected_status_revision: 0,
-            in_doubt_revision: 0,
-            lease_unconfirmed: false,
-            lease_backoff_until: None,
-            claimed: None,
-            starts_paused: false,
-            launch_failed: None,
-            locations: Vec::new(),
-            volumes: None,
-            failed_changes: None,
-            accepted_operation: None,
-            outcome: None,
-            incoming_attempt: None,
-            sending: None,
-            new_attempt: fresh_attempt(),
-            seen_revision: 0,
-            is_orphan: false,
-            size: Usage::default(),
-            requeue_at: None,
-            backoff_until: None,
-            failures: 0,
-            resume_not_before: None,
-        }
-    }
-}
+/// The ID for the next attempt. Each default value is a new one.
+#[derive(Debug)]
+pub struct NextAttempt(pub AttemptId);
 
-pub fn fresh_attempt() -> AttemptId {
-    AttemptId::from_uuid(Uuid::new_v4())
+impl Default for NextAttempt {
+    fn default() -> Self {
+        Self(AttemptId::from_uuid(Uuid::new_v4()))
+    }
 }
 
 impl VmEntry {
@@ -167,7 +132,7 @@ impl VmEntry {
             transfer: self.sending.clone(),
             lease_unconfirmed: self.lease_unconfirmed,
             in_doubt_revision: self.in_doubt_revision,
-            new_attempt: self.new_attempt,
+            new_attempt: self.new_attempt.0,
             seen_revision: self.seen_revision,
         }
     }
@@ -196,11 +161,9 @@ impl VmEntry {
 
     /// Marks this action as finished. Returns false if a newer action has replaced it.
     pub fn finish_action(&mut self, action_id: u64) -> bool {
-        let is_current = self.in_progress.is_some_and(|action| action.action_id == action_id);
-        if is_current {
-            self.in_progress = None;
-        }
-        is_current
+        self.in_progress
+            .take_if(|action| action.action_id == action_id)
+            .is_some()
     }
 }
 

@@ -55,19 +55,12 @@ impl VmManager {
     pub(super) fn mark_leased_dirty(&mut self) {
         let is_leased =
             |entry: &super::entry::VmEntry| entry.tracked.as_ref().is_some_and(|holding| holding.state.leased);
-        let leased = self.entries.iter().filter(|(_, entry)| is_leased(entry));
-        let leased: Vec<VmId> = leased.map(|(vm, _)| *vm).collect();
-        self.dirty.extend(leased);
+        self.dirty.extend(self.vms_where(is_leased));
     }
 
     /// The guard has frozen the VM.
     pub(super) fn on_frozen(&mut self, vm: VmId, attempt: AttemptId) {
-        let Some(machine) = self
-            .entries
-            .get(&vm)
-            .and_then(|entry| entry.machine_of(attempt))
-            .cloned()
-        else {
+        let Some(machine) = self.machine_of(vm, attempt) else {
             return;
         };
         let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, TransferState};
 use plasmavmc_disks::replicas::Keepers;
-use plasmavmc_kvm::machine::{Machine, MigrationStats, launch};
+use plasmavmc_kvm::machine::{Machine, MachineError, MigrationStats, launch};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{AttemptId, Incarnation, OperationId, VmId};
@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::sleep;
 
 use super::entry::resource_usage;
-use super::work::HostEvent;
+use super::work::{ActionResult, HostEvent};
 use super::{VmManager, work};
 use crate::agent::migration::{MigrationError, MigrationLink};
 use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
@@ -52,20 +52,19 @@ impl VmManager {
             spec: record.value.spec().clone(),
             created_volumes: status.value.volumes.clone(),
         };
-        let action_id = self.begin_action(vm, MachineActivity::Launch);
         let entry = self.entries.entry(vm).or_default();
         (entry.launch_failed, entry.failed_changes, entry.volumes) = (None, None, None);
         entry.incoming_attempt = Some(attempt);
         (entry.size, entry.starts_paused) = (resource_usage(&start.spec), false);
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let keepers = self.deps.keepers.clone();
-        self.spawn(async move {
+        self.spawn_activity(vm, MachineActivity::Launch, async move {
             let launched = launch_receiver(&provisioner, &keepers, &permits, &link, start.clone());
             let result = match failpoint::RECEIVE.around(launched).await {
                 Ok(machine) => Ok(machine),
                 Err(error) => Err(work::diagnose_failure(&provisioner, &start, error).await),
             };
-            HostEvent::Launched { vm, action_id, result }
+            ActionResult::Launched(result)
         });
     }
 
@@ -73,12 +72,9 @@ impl VmManager {
         let (Some(link), Some(machine)) = (self.migration_link(vm, snapshot), self.machine_of(vm, attempt)) else {
             return;
         };
-        let (action_id, events) = (
-            self.begin_action(vm, MachineActivity::SendMigration),
-            self.event_sender(),
-        );
+        let events = self.event_sender();
         let operation = link.migration.operation;
-        self.spawn(async move {
+        self.spawn_activity(vm, MachineActivity::SendMigration, async move {
             let (progress, seen) = watch::channel(MigrationStats::default());
             let sent = tokio::select! {
                 sent = failpoint::SEND.around(link.send(&machine, progress)) => sent,
@@ -88,19 +84,8 @@ impl VmManager {
                 |error| TransferState::Failed(error_chain(&error)),
                 |()| TransferState::Sent,
             );
-            HostEvent::MigrationProgress {
-                vm,
-                finished_action: Some(action_id),
-                sending: (operation, sending),
-            }
+            ActionResult::MigrationSent(operation, sending)
         });
-    }
-
-    pub(super) fn on_migration_progress(&mut self, vm: VmId, ends: Option<u64>, sending: (OperationId, TransferState)) {
-        self.dirty.insert(vm);
-        if ends.is_none_or(|action_id| self.finish_action(vm, action_id)) {
-            self.entries.entry(vm).or_default().sending = Some(sending);
-        }
     }
 
     pub(super) fn resume_on_destination(&mut self, vm: VmId, attempt: AttemptId) {
@@ -115,16 +100,13 @@ impl VmManager {
                 keepers.before_arrival(vm).await?;
                 Ok::<_, StartError>(machine.resume_destination().await?)
             };
-            failpoint::ARRIVE
-                .around(arrived)
-                .await
-                .map_err(|error| error_chain(&error))
+            failpoint::ARRIVE.around(arrived).await
         });
     }
 }
 
-pub(super) async fn resume_on_source(machine: Machine) -> Result<(), String> {
-    machine.resume_source().await.map_err(|error| error_chain(&error))
+pub(super) async fn resume_on_source(machine: Machine) -> Result<(), MachineError> {
+    machine.resume_source().await
 }
 
 /// Starts a QEMU that matches the source's, and checks that the guest can resume in it.
@@ -174,10 +156,6 @@ async fn report_progress(
         }
         let sending = (operation, TransferState::InProgress(text));
         // If the queue is full, the next report replaces this one.
-        let _ = events.try_send(HostEvent::MigrationProgress {
-            vm,
-            finished_action: None,
-            sending,
-        });
+        let _ = events.try_send(HostEvent::MigrationProgress { vm, sending });
     }
 }

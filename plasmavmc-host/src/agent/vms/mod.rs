@@ -49,7 +49,7 @@ use super::console::ConsoleHub;
 use super::disk_space::watch_pools as follow_room;
 use super::installer::GuestAgentInstaller;
 use super::prepare::Provisioner;
-use entry::{VmEntries, fresh_attempt, total_usage};
+use entry::{NextAttempt, VmEntries, total_usage};
 use plasmavmc_disks::replicas::{Keepers, QemuPresence};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ChangeStreamError, task};
@@ -112,20 +112,6 @@ pub struct VmManager {
     departure: Option<UnstoredDeparture>,
 }
 
-/// Events that wake the loop.
-enum WakeReason {
-    Stop,
-    Changes(Result<Arc<Vec<plasmavmc_store::CacheChange>>, ChangeStreamError>),
-    Event(HostEvent),
-    Rights,
-    /// A pool is nearly full, or has free space again.
-    PoolSpace,
-    /// The lease ends soon, so leased guests have to be frozen.
-    LeaseExpiring,
-    Timer,
-    Sweep,
-}
-
 impl VmManager {
     pub fn new(deps: VmManagerDeps) -> (Self, mpsc::Receiver<HostEvent>) {
         let (events, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
@@ -185,37 +171,31 @@ impl VmManager {
         loop {
             let timer = self.timers.first().map(|(at, _)| *at);
             let lease_ends = self.freeze_deadline();
-            let woken = tokio::select! {
+            tokio::select! {
                 biased;
-                () = stop.cancelled() => WakeReason::Stop,
-                Some(news) = receiver.recv() => WakeReason::Event(news),
-                changed = changes.next() => WakeReason::Changes(changed),
-                Ok(()) = rights.changed() => WakeReason::Rights,
-                Ok(()) = pool_space.changed() => WakeReason::PoolSpace,
-                () = sleep_until(lease_ends) => WakeReason::LeaseExpiring,
-                () = sleep_until(timer) => WakeReason::Timer,
-                _ = sweep.tick() => WakeReason::Sweep,
-            };
-            match woken {
-                WakeReason::Stop => return,
-                WakeReason::Event(news) => {
+                () = stop.cancelled() => return,
+                Some(news) = receiver.recv() => {
                     self.handle_event(news);
                     // Messages that arrived at the same time are handled in the same round.
                     while let Ok(news) = receiver.try_recv() {
                         self.handle_event(news);
                     }
                 }
-                WakeReason::Changes(Ok(batch)) => self.on_store_changes(&batch),
-                WakeReason::Changes(Err(ChangeStreamError::Stopped)) => return,
-                WakeReason::Changes(Err(ChangeStreamError::Lagged { .. })) => {
-                    changes = self.deps.cache.changes();
-                    self.mark_all_dirty();
-                }
-                WakeReason::Rights => self.on_rights_changed(*rights.borrow()),
-                WakeReason::PoolSpace => self.on_pool_space_changed(),
-                WakeReason::LeaseExpiring => self.mark_leased_dirty(),
-                WakeReason::Timer => self.fire_timers(),
-                WakeReason::Sweep => {
+                changed = changes.next() => match changed {
+                    Ok(batch) => self.on_store_changes(&batch),
+                    Err(ChangeStreamError::Stopped) => return,
+                    Err(ChangeStreamError::Lagged { .. }) => {
+                        changes = self.deps.cache.changes();
+                        self.mark_all_dirty();
+                    }
+                },
+                Ok(()) = rights.changed() => self.on_rights_changed(*rights.borrow()),
+                // A pool is nearly full, or has free space again.
+                Ok(()) = pool_space.changed() => self.on_pool_space_changed(),
+                // The lease ends soon, so leased guests have to be frozen.
+                () = sleep_until(lease_ends) => self.mark_leased_dirty(),
+                () = sleep_until(timer) => self.fire_timers(),
+                _ = sweep.tick() => {
                     self.mark_all_dirty();
                     self.retry_adoptions();
                 }
@@ -293,7 +273,7 @@ impl VmManager {
         let own = (self.rights.session, self.own_lease());
         let snapshot = HostSnapshot::for_vms(view, host, own, wall_ms(), ours, |vm| match self.entries.get(&vm) {
             Some(entry) => entry.local_state(&self.deps.provisioner.storage, self.space_status(view, vm)),
-            None => LocalVmState::empty(fresh_attempt()),
+            None => LocalVmState::empty(NextAttempt::default().0),
         });
         match self.departure {
             Some(departure) => snapshot.with_departure(departure),
@@ -382,12 +362,7 @@ impl VmManager {
                 ));
             }
         }
-        let host_usage = HostUsage { usage, warnings };
-        self.deps.usage.send_if_modified(|known| {
-            let is_new = *known != host_usage;
-            *known = host_usage;
-            is_new
-        });
+        super::send_if_changed(&self.deps.usage, HostUsage { usage, warnings });
     }
 
     /// Releases all machines. QEMUs keep running.

@@ -5,7 +5,7 @@ use std::path::Path;
 use plasmavmc_core::reconcile::{MachinePhase, ObservedMachine as Seen};
 use plasmavmc_core::vms::conditions::DISK_FULL;
 use plasmavmc_guard::wire::ExitReason;
-use plasmavmc_kvm::machine::{DiskIoError, Machine, MachineState, QemuPhase};
+use plasmavmc_kvm::machine::{DiskIoError, Machine, QemuPhase};
 use plasmavmc_types::{AgentHealth, Condition, PauseCause, QemuExit, QemuProcess, ReportedGuestInfo, ShortName};
 
 use super::guest::ObservedGuest;
@@ -39,7 +39,7 @@ pub fn observe(machine: &Machine, process: Option<QemuProcess>, guest: &Observed
         agent: guest.agent,
         guest: guest.facts,
         ready: None,
-        conditions: conditions(&state),
+        conditions: state.disk_error.iter().filter_map(disk_condition).collect(),
         log_tail: tail(&state.log_tail),
         spec: (!is_gone).then_some(state.spec),
     }
@@ -91,11 +91,6 @@ fn classify_exit(exit: ExitReason, log_tail: &str) -> QemuExit {
     }
 }
 
-fn conditions(state: &MachineState) -> Vec<Condition> {
-    let trouble = state.disk_error.iter().map(disk_condition);
-    trouble.flatten().collect()
-}
-
 fn disk_condition(trouble: &DiskIoError) -> Option<Condition> {
     let (name, text) = match trouble.is_full {
         true => (DISK_FULL, format!("no space left for {}", trouble.device)),
@@ -110,10 +105,7 @@ fn disk_condition(trouble: &DiskIoError) -> Option<Condition> {
 
 /// The end of a text, which contains the reason.
 pub fn tail(text: &str) -> String {
-    let mut start = text.len().saturating_sub(MAX_TEXT_BYTES);
-    while !text.is_char_boundary(start) {
-        start += 1;
-    }
+    let start = text.ceil_char_boundary(text.len().saturating_sub(MAX_TEXT_BYTES));
     text[start..].to_owned()
 }
 

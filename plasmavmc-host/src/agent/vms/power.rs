@@ -25,7 +25,7 @@ use plasmavmc_types::{AgentPolicy, AttemptId, OperationError, VmId};
 use tokio::time::Instant;
 
 use super::VmManager;
-use super::work::HostEvent;
+use super::work::ActionResult;
 
 /// Timeout for a healthy guest agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,11 +47,9 @@ impl VmManager {
             policy,
             last_health: self.deps.consoles.last_health(vm),
         };
-        let action_id = self.begin_action(vm, MachineActivity::Command(request.operation));
         self.entries.entry(vm).or_default().accepted_operation = None;
-        self.spawn(async move {
-            let outcome = execute(context, request).await;
-            HostEvent::PowerActionFinished { vm, action_id, outcome }
+        self.spawn_activity(vm, MachineActivity::Command(request.operation), async move {
+            ActionResult::Power(execute(context, request).await)
         });
     }
 
@@ -62,16 +60,10 @@ impl VmManager {
         until_ms: u64,
         snapshot: &HostSnapshot,
     ) {
-        let Some(machine) = self.machine_of(vm, attempt) else {
-            return;
-        };
         let policy = agent_policy(vm, snapshot);
-        let machine = machine.with_policy(policy);
-        let action_id = self.begin_action(vm, MachineActivity::StopForShutdown);
         let until = Instant::now() + Duration::from_millis(until_ms.saturating_sub(wall_ms()));
-        self.spawn(async move {
-            let result = stop_for_host_shutdown(&machine, policy, until).await;
-            HostEvent::ActionFinished { vm, action_id, result }
+        self.spawn_action(vm, attempt, MachineActivity::StopForShutdown, |machine| async move {
+            stop_for_host_shutdown(&machine.with_policy(policy), policy, until).await
         });
     }
 }
@@ -133,14 +125,18 @@ pub async fn execute(context: ActionContext, request: CommandRequest) -> Option<
 
 /// Asks a guest to power off because its host is about to shut down. Nothing is written: the host's record shows why
 /// the guest ended.
-pub async fn stop_for_host_shutdown(machine: &Machine, policy: AgentPolicy, until: Instant) -> Result<(), String> {
+pub async fn stop_for_host_shutdown(
+    machine: &Machine,
+    policy: AgentPolicy,
+    until: Instant,
+) -> Result<(), MachineError> {
     let left = async {
         ping_agent(machine, policy, MachineAction::Stop).await?;
         failpoint::LEAVE.around(stop(machine, AgentCheck::Pending, until)).await
     };
     match left.await {
         Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
-        left => left.map_err(|error| error_chain(&error)),
+        left => left,
     }
 }
 

@@ -12,16 +12,15 @@ use plasmavmc_core::view::VmView;
 use plasmavmc_core::vms::ready::route;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::{ExecExit, GuestExec};
+use plasmavmc_store::Cache;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Cache, task};
 use plasmavmc_types::{AgentHealth, AttemptId, BridgeName, ReadyCondition, VmId};
 use tokio::net::TcpSocket;
-use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::VmManager;
 use super::health::{wait_for_reset_or_stop, wait_until_running};
-use super::work::HostEvent;
+use super::work::{HostEvent, Watcher, spawn_watcher};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,15 +33,7 @@ pub struct ReadinessState {
     /// The condition that is met, and since when.
     pub passed: Option<(ReadyCondition, u64)>,
     /// The condition being probed, and the task that probes it.
-    probe: Option<(ReadyCondition, AbortHandle)>,
-}
-
-impl Drop for ReadinessState {
-    fn drop(&mut self) {
-        if let Some((_, asking)) = &self.probe {
-            asking.abort();
-        }
-    }
+    probe: Option<(ReadyCondition, Watcher)>,
 }
 
 impl VmManager {
@@ -75,7 +66,7 @@ impl VmManager {
             tracked.refresh();
         }
         if let (Some(when), Some(machine)) = (desired, &tracked.machine) {
-            let (attempt, events, ending) = (machine.key().attempt, self.events.clone(), self.cancel.clone());
+            let (attempt, events) = (machine.key().attempt, self.events.clone());
             let guest = ReadinessProbe {
                 vm,
                 machine: machine.clone(),
@@ -91,13 +82,7 @@ impl VmManager {
                 // An error means that the loop has ended.
                 async move { drop(events.send(HostEvent::Readiness { vm, attempt, ready }).await) }
             });
-            let task = self.tasks.spawn(task::boxed(async move {
-                tokio::select! {
-                    () = ending.cancelled() => {}
-                    () = following => {}
-                }
-            }));
-            tracked.ready.probe = Some((when.clone(), task.abort_handle()));
+            tracked.ready.probe = Some((when.clone(), spawn_watcher(&self.tasks, &self.cancel, following)));
         }
     }
 

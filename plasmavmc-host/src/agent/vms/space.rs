@@ -8,14 +8,12 @@ use plasmavmc_core::disk_space::{PoolSpaceStatus, VmSpaceStatus};
 use plasmavmc_core::reconcile::MachineActivity;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::conditions::DISK_FULL;
-use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{AttemptId, VmId};
 use tokio::time::Instant;
 
 use super::VmManager;
 use super::entry::VmEntry;
-use super::work::HostEvent;
 
 /// Minimum time between two resumes of a VM: its writes may fail although the pool reports free space, for example
 /// under a quota.
@@ -56,29 +54,20 @@ impl VmManager {
     }
 
     pub(super) fn pause_on_low_space(&mut self, vm: VmId, attempt: AttemptId) {
-        let Some(machine) = self.machine_of(vm, attempt) else {
-            return;
-        };
-        tracing::warn!(%vm, "pool nearly full; pausing the VM");
-        let action_id = self.begin_action(vm, MachineActivity::DiskSpace);
-        self.spawn(async move {
-            let paused = failpoint::PAUSE.around(machine.pause()).await;
-            let result = paused.map_err(|error| error_chain(&error));
-            HostEvent::ActionFinished { vm, action_id, result }
+        self.spawn_action(vm, attempt, MachineActivity::DiskSpace, |machine| async move {
+            tracing::warn!(%vm, "pool nearly full; pausing the VM");
+            failpoint::PAUSE.around(machine.pause()).await
         });
     }
 
     pub(super) fn resume_after_low_space(&mut self, vm: VmId, attempt: AttemptId) {
-        let Some(machine) = self.machine_of(vm, attempt) else {
+        if self.machine_of(vm, attempt).is_none() {
             return;
-        };
+        }
         tracing::info!(%vm, "pool has free space again; resuming the VM");
-        let action_id = self.begin_action(vm, MachineActivity::DiskSpace);
         self.entries.entry(vm).or_default().resume_not_before = Some(Instant::now() + MIN_RESUME_INTERVAL);
-        self.spawn(async move {
-            let resumed = failpoint::RESUME.around(machine.resume()).await;
-            let result = resumed.map_err(|error| error_chain(&error));
-            HostEvent::ActionFinished { vm, action_id, result }
+        self.spawn_action(vm, attempt, MachineActivity::DiskSpace, |machine| async move {
+            failpoint::RESUME.around(machine.resume()).await
         });
     }
 }

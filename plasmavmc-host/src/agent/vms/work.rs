@@ -19,9 +19,11 @@ use plasmavmc_kvm::runtime::RuntimeError;
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_net::NetError;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::{WriteError, failpoint};
+use plasmavmc_store::{WriteError, failpoint, task};
 use plasmavmc_types::{AttemptId, Generation, OperationId, ReadyCondition, VmId, Volume};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::guest::ObservedGuest;
 use super::observe::tail;
@@ -34,6 +36,8 @@ use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Part of QEMU's error message when another process has locked the disk.
 const LOCK_ERROR_TEXT: &str = "Failed to get";
+
+pub type Watcher = AbortOnDropHandle<Option<()>>;
 
 /// Messages to the loop.
 #[derive(Debug)]
@@ -48,45 +52,17 @@ pub enum HostEvent {
         action_id: u64,
         result: Result<u64, WriteError>,
     },
-    Launched {
-        vm: VmId,
-        action_id: u64,
-        result: Result<Machine, FailedStart>,
-    },
-    /// Volumes were created or removed: contains those that exist now, or the failure.
-    VolumesChanged {
-        vm: VmId,
-        action_id: u64,
-        outcome: (AttemptId, Result<BTreeSet<Volume>, FailedStart>),
-    },
     /// A user has deleted a volume that the VM no longer names.
     VolumeDeleted { vm: VmId, volume: Volume },
-    /// The change of a device has ended.
-    DevicesChanged {
-        vm: VmId,
-        action_id: u64,
-        generation: Generation,
-        /// Those that were tried.
-        changes: Vec<DeviceChange>,
-        /// Those of them that failed.
-        failed_changes: Vec<FailedDeviceChange>,
-    },
-    /// An action on a machine has ended.
+    /// An action on a VM has ended.
     ActionFinished {
         vm: VmId,
         action_id: u64,
-        result: Result<(), String>,
+        result: ActionResult,
     },
-    /// A power action has finished. Without an outcome, the view shows the result.
-    PowerActionFinished {
-        vm: VmId,
-        action_id: u64,
-        outcome: Option<CommandOutcome>,
-    },
-    /// Progress of an outgoing migration, with the ID of its action if that has finished.
+    /// Progress of an outgoing migration.
     MigrationProgress {
         vm: VmId,
-        finished_action: Option<u64>,
         sending: (OperationId, TransferState),
     },
     /// The guard has frozen the VM.
@@ -96,12 +72,6 @@ pub enum HostEvent {
         vm: VmId,
         action_id: u64,
         result: Result<(), String>,
-    },
-    /// A VM that could not be taken over was checked again.
-    AdoptionRetried {
-        vm: VmId,
-        action_id: u64,
-        found: AdoptionReport,
     },
     /// The state of the machine has changed.
     StateChanged { vm: VmId, attempt: AttemptId },
@@ -116,6 +86,23 @@ pub enum HostEvent {
         attempt: AttemptId,
         ready: (ReadyCondition, Option<u64>),
     },
+}
+
+/// How an action has ended. It counts only if no newer action has replaced that one.
+#[derive(Debug)]
+pub enum ActionResult {
+    Launched(Result<Machine, FailedStart>),
+    /// Volumes were created or removed: contains those that exist now, or the failure.
+    VolumesChanged(AttemptId, Result<BTreeSet<Volume>, FailedStart>),
+    /// The device changes that were tried, and those of them that failed.
+    DevicesChanged(Generation, Vec<DeviceChange>, Vec<FailedDeviceChange>),
+    /// An action on a machine has ended.
+    Machine(Result<(), String>),
+    /// A power action has finished. Without an outcome, the view shows the result.
+    Power(Option<CommandOutcome>),
+    MigrationSent(OperationId, TransferState),
+    /// A VM that could not be taken over was checked again.
+    AdoptionRetried(AdoptionReport),
 }
 
 /// A failed launch.
@@ -265,17 +252,23 @@ fn failure_message(error: &StartError) -> String {
 }
 
 /// Lets the guest execute for the first time.
-pub async fn start_guest(machine: Machine) -> Result<(), String> {
-    failpoint::CONT
-        .around(machine.cont())
-        .await
-        .map_err(|error| error_chain(&error))
+pub async fn start_guest(machine: Machine) -> Result<(), MachineError> {
+    failpoint::CONT.around(machine.cont()).await
 }
 
 /// Kills the machine. If it is already gone, that is a success.
-pub async fn kill(machine: Machine) -> Result<(), String> {
+pub async fn kill(machine: Machine) -> Result<(), MachineError> {
     match failpoint::KILL.around(machine.kill()).await {
         Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
-        killed => killed.map_err(|error| error_chain(&error)),
+        killed => killed,
     }
+}
+
+/// Starts a task that ends with the host agent, or when its handle is dropped.
+pub fn spawn_watcher(
+    tasks: &TaskTracker,
+    cancel: &CancellationToken,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> Watcher {
+    AbortOnDropHandle::new(tasks.spawn(cancel.clone().run_until_cancelled_owned(task::boxed(work))))
 }

@@ -84,17 +84,13 @@ async fn wait_for_exit(machine: &Machine) {
 }
 
 fn validated_timeout(request: &ExecInGuestRequest) -> Result<Duration, ApiError> {
-    let wrong = |field: &str, problem: String| ApiError::Field {
-        field: field.to_owned(),
-        problem,
-    };
     if request.program.is_empty() {
-        return Err(wrong("program", "is required: specify the program to run".to_owned()));
+        return Err(ApiError::field("program", "is required: specify the program to run"));
     }
     match request.timeout_s {
         0 => Ok(Duration::from_secs(DEFAULT_TIMEOUT_S.into())),
         seconds @ 1..=MAX_TIMEOUT_S => Ok(Duration::from_secs(seconds.into())),
-        seconds => Err(wrong(
+        seconds => Err(ApiError::field(
             "timeout_s",
             format!("is {seconds}, but must be at most {MAX_TIMEOUT_S}"),
         )),

@@ -34,10 +34,10 @@ type FileChunks = BoxStream<'static, Result<WriteGuestFileRequest, Status>>;
 fn check_path(path: &str) -> Result<(), ApiError> {
     match path.starts_with('/') && !path.ends_with('/') && !path.chars().any(char::is_control) {
         true => Ok(()),
-        false => Err(ApiError::Field {
-            field: "path".to_owned(),
-            problem: format!("is {path:?}: expected an absolute file path, such as /etc/hosts"),
-        }),
+        false => Err(ApiError::field(
+            "path",
+            format!("is {path:?}: expected an absolute file path, such as /etc/hosts"),
+        )),
     }
 }
 
@@ -144,10 +144,10 @@ pub async fn write(
     check_path(&first.path)?;
     check_size(&first.path, first.file_bytes.unwrap_or_default())?;
     if first.mode > 0o7777 {
-        return Err(ApiError::Field {
-            field: "mode".to_owned(),
-            problem: format!("is {:o}, but must be at most 7777", first.mode),
-        });
+        return Err(ApiError::field(
+            "mode",
+            format!("is {:o}, but must be at most 7777", first.mode),
+        ));
     }
     let (_, machine) = find_machine(local, &first.id)?;
     ping_agent(&machine).await?;
