@@ -46,12 +46,8 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
                 target: target.target,
                 request_id: context.request_id(),
             };
-            finish(
-                context,
-                client.call(&format!("test the backup of vm {vm}"), request).await?,
-                wait,
-            )
-            .await
+            let operation = client.call(&format!("test the backup of vm {vm}"), request).await?;
+            finish(context, operation, wait).await
         }
         BackupCommand::Restore(args) => restore(context, args).await,
         BackupCommand::Open(which) => open(context, &which).await,
@@ -170,11 +166,9 @@ async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool)
         message: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
         exit: ExitKind::NotFound,
     })?;
-    let (id, age, exists) = (
-        short_id(&backup.id),
-        age(now_ms(), backup.created_at_ms),
-        exists(&backup),
-    );
+    let id = short_id(&backup.id);
+    let age = age(now_ms(), backup.created_at_ms);
+    let exists = exists(&backup);
     context.note(&format!("backup {id} of {} is {age} old", backup.vm_name));
     Ok((backup, exists))
 }
@@ -272,12 +266,8 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
         let operation = context.client.call_slow(&format!("restore vm {name}"), request).await?;
         progress::wait_or_detach(context, operation, WaitArgs { no_wait: false }, restored_message).await
     };
-    for_each_vm(
-        context,
-        vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect(),
-        restore,
-    )
-    .await?;
+    let vms = vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
+    for_each_vm(context, vms, restore).await?;
     context.note("restore complete: the cluster has all objects in the backups");
     Ok(())
 }
@@ -347,11 +337,8 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
             screen.print_note("key confirmed");
         }
         TargetCommand::List => {
-            let targets = client
-                .call("list backup targets", GetBackupSettingsRequest {})
-                .await?
-                .targets;
-            screen.print_list(&targets, || targets_table(&targets, screen.colours))?;
+            let settings = client.call("list backup targets", GetBackupSettingsRequest {}).await?;
+            context.print_table(&settings.targets, targets_table)?;
         }
         TargetCommand::Check { name, read_data, wait } => {
             let request = CheckBackupTargetRequest {
@@ -407,7 +394,5 @@ async fn plan(context: &Context, command: PlanCommand) -> Result<(), Failure> {
                 .await?
         }
     };
-    context
-        .screen
-        .print_list(&settings.plans, || plans_table(&settings.plans, context.screen.colours))
+    context.print_table(&settings.plans, plans_table)
 }

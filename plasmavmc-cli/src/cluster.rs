@@ -18,7 +18,7 @@ use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::private_file::PrivateFile;
-use crate::show::{format_timestamp, members_table, status_text, timings_table};
+use crate::show::{format_timestamp, members_table, millis, status_text, timings_table};
 use crate::vms::{confirm, key_comment, keys_from_arg};
 use crate::{migration, show, upgrade};
 
@@ -35,16 +35,8 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         ClusterCommand::Init => init(context).await,
         ClusterCommand::Join { invitation } => join(context, &invitation).await,
         ClusterCommand::Token(args) => token(context, args).await,
-        ClusterCommand::Status => {
-            let status = status(context).await?;
-            show(context, &status)
-        }
-        ClusterCommand::Members => {
-            let members = status(context).await?.members;
-            context
-                .screen
-                .print_list(&members, || members_table(&members, context.screen.colours))
-        }
+        ClusterCommand::Status => show(context, &status(context).await?),
+        ClusterCommand::Members => context.print_table(&status(context).await?.members, members_table),
         ClusterCommand::Balance { apply, per_hour } => migration::balance(context, apply, per_hour).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
@@ -166,7 +158,7 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
     let mut backup = PrivateFile::create(file).map_err(not_written)?;
     let doing = "back up the cluster";
     let broke_off = |why: String| Failure::stream_broken("the backup", why);
-    let mut parts = context.client.open_stream(doing, BackupRequest {}).await?;
+    let mut parts = context.open_stream(doing, BackupRequest {}).await?;
     loop {
         match timeout(BACKUP_IDLE_TIMEOUT, parts.message()).await {
             Ok(Ok(Some(part))) => backup.write(&part.data).map_err(not_written)?,
@@ -225,13 +217,12 @@ async fn rotate(context: &Context) -> Result<(), Failure> {
 }
 
 async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure> {
-    let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let defaults = Timings::default();
     let scaled = |default_ms: u64| args.scale.map(|scale| default_ms * u64::from(scale));
     let request = SetTimingsRequest {
-        heartbeat_ms: args.heartbeat.map(ms).or(scaled(defaults.heartbeat_ms)),
-        freeze_after_ms: args.freeze_after.map(ms).or(scaled(defaults.freeze_after_ms)),
-        failover_after_ms: args.failover_after.map(ms).or(scaled(defaults.failover_after_ms)),
+        heartbeat_ms: args.heartbeat.map(millis).or(scaled(defaults.heartbeat_ms)),
+        freeze_after_ms: args.freeze_after.map(millis).or(scaled(defaults.freeze_after_ms)),
+        failover_after_ms: args.failover_after.map(millis).or(scaled(defaults.failover_after_ms)),
     };
     let answer = context.call("change the timings", request).await?;
     context.print(&answer, || timings_table(&answer, context.screen.colours))?;

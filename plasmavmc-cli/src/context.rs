@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use plasmavmc_identity::Invitation;
 use plasmavmc_types::Address;
+use tonic::Streaming;
 
 use crate::args::Global;
-use crate::client::{Client, RESPONSE_TIMEOUT, UnaryCall, access_to, parse_server};
+use crate::client::{Client, RESPONSE_TIMEOUT, StreamingCall, UnaryCall, access_to, parse_server};
 use crate::failure::Failure;
 use crate::fields::ApiMessage;
 use crate::logins;
@@ -65,8 +66,20 @@ impl Context {
         self.client.call(action, request).await
     }
 
+    pub async fn open_stream<Q: StreamingCall>(&self, action: &str, request: Q) -> Result<Streaming<Q::Item>, Failure> {
+        self.client.open_stream(action, request).await
+    }
+
     pub fn print<M: ApiMessage>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
         self.screen.print_one(message, text)
+    }
+
+    pub fn print_table<M: ApiMessage>(&self, rows: &[M], table: fn(&[M], bool) -> String) -> Result<(), Failure> {
+        self.screen.print_list(rows, || table(rows, self.screen.colours))
+    }
+
+    pub fn print_value(&self, value: &impl serde::Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        self.screen.print_value(value, text)
     }
 
     pub fn note(&self, text: &str) {

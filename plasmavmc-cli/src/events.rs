@@ -76,15 +76,11 @@ pub async fn history(
         let begin = now.saturating_sub(back).max(1);
         match read_history(context, args, begin, now, idle_timeout, &mut events).await? {
             StreamEnd::Compacted if from.is_none() && back > 1 => back /= 2,
-            StreamEnd::Compacted => {
+            StreamEnd::Compacted if from.is_some() => {
                 let oldest = "events from that revision are no longer available; omit --from".to_owned();
-                return if from.is_some() {
-                    Err(Failure::Usage(oldest))
-                } else {
-                    Ok(events)
-                };
+                return Err(Failure::Usage(oldest));
             }
-            StreamEnd::Stopped | StreamEnd::Closed => return Ok(events),
+            StreamEnd::Compacted | StreamEnd::Stopped | StreamEnd::Closed => return Ok(events),
         }
     }
 }
@@ -106,10 +102,7 @@ async fn read_history(
     idle_timeout: Duration,
     events: &mut Vec<Event>,
 ) -> Result<StreamEnd, Failure> {
-    let opened = context
-        .client
-        .open_stream("read the events", request(args, begin))
-        .await;
+    let opened = context.open_stream("read the events", request(args, begin)).await;
     let mut stream = match opened {
         Ok(stream) => stream,
         Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::OutOfRange => {

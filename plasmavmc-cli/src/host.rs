@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::migration;
 use crate::migration::POLL_INTERVAL;
 use crate::progress::{ProgressLine, interruptible};
-use crate::show::{host_loss_table, host_text, hosts_table, pools_table};
+use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table};
 use crate::vms::snapshots;
 
 /// Extra time for killed VMs to exit and for the cluster to record it.
@@ -26,9 +26,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
     match command {
         HostCommand::List { stale } => {
             let hosts = client.call("list hosts", ListHostsRequest { stale }).await?.hosts;
-            context
-                .screen
-                .print_list(&hosts, || hosts_table(&hosts, context.screen.colours))
+            context.print_table(&hosts, hosts_table)
         }
         HostCommand::Get { host } => {
             let action = format!("get host {host}");
@@ -80,9 +78,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
 pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure> {
     let action = format!("simulate the failure of host {host}");
     let fates = context.call(&action, PredictHostLossRequest { id: host }).await?.vms;
-    context
-        .screen
-        .print_list(&fates, || host_loss_table(&fates, context.screen.colours))
+    context.print_table(&fates, host_loss_table)
 }
 
 pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Failure> {
@@ -90,9 +86,7 @@ pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Fa
     let hosts = context.call("list pools", ListHostsRequest { stale }).await?.hosts;
     let mut pools: Vec<Pool> = hosts.into_iter().flat_map(|host| host.pool_places).collect();
     pools.sort_by(|a, b| (&a.name, &a.host).cmp(&(&b.name, &b.host)));
-    context
-        .screen
-        .print_list(&pools, || pools_table(&pools, context.screen.colours))
+    context.print_table(&pools, pools_table)
 }
 
 /// Waits until the host is empty, if its VMs migrate. Fails if one stays.
@@ -152,8 +146,8 @@ async fn prepare_shutdown(
             LeavingVms::Stay => Vms::Stay,
         }
         .into(),
-        timeout_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
-        migrate_ms: Some(u64::try_from(migrate_for.as_millis()).unwrap_or(u64::MAX)),
+        timeout_ms: millis(within),
+        migrate_ms: Some(millis(migrate_for)),
         local: false,
     };
     let mut host = match context.call(&action, request.clone()).await {
@@ -167,12 +161,8 @@ async fn prepare_shutdown(
             "the host's VMs are still being moved or stopped. To cancel: plasmavmc host activate {}",
             host.name
         );
-        host = interruptible(
-            context,
-            &remains,
-            wait_for_evacuation(context, host, migrate_for + within),
-        )
-        .await?;
+        let evacuation = wait_for_evacuation(context, host, migrate_for + within);
+        host = interruptible(context, &remains, evacuation).await?;
     }
     show(context, &host)
 }

@@ -17,10 +17,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
                 .call("list networks", ListNetworksRequest { stale })
                 .await?
                 .networks;
-            let colours = context.screen.colours;
-            context
-                .screen
-                .print_list(&networks, || networks_table(&networks, colours))?;
+            context.print_table(&networks, networks_table)?;
             if networks.iter().any(|network| !network.cards.is_empty()) {
                 let note = "a VM attached directly to its host's network card cannot reach that host; to \
                      use a bridge instead: sudo plasmavmc-server setup-bridge";

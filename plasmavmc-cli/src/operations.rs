@@ -12,30 +12,19 @@ use crate::show::{operation_text, operations_table};
 const PAGE_SIZE: u32 = 200;
 
 pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
-    match command {
-        OpCommand::List(args) => list(context, args).await,
-        OpCommand::Get { id } => {
-            let operation = context.call("get the operation", GetOperationRequest { id }).await?;
-            show(context, &operation)
-        }
+    let operation = match command {
+        OpCommand::List(args) => return list(context, args).await,
+        OpCommand::Get { id } => context.call("get the operation", GetOperationRequest { id }).await?,
         OpCommand::Cancel { id } => {
-            let operation = context
-                .call("cancel the operation", CancelOperationRequest { id })
-                .await?;
-            show(context, &operation)
+            let request = CancelOperationRequest { id };
+            context.call("cancel the operation", request).await?
         }
         OpCommand::Wait { id } => {
-            let operation = context
-                .call("wait for the operation", GetOperationRequest { id })
-                .await?;
-            let ended = progress::wait_for(context, operation).await?;
-            show(context, &ended)
+            let request = GetOperationRequest { id };
+            progress::wait_for(context, context.call("wait for the operation", request).await?).await?
         }
-    }
-}
-
-fn show(context: &Context, operation: &Operation) -> Result<(), Failure> {
-    context.print(operation, || operation_text(operation, context.screen.now_ms))
+    };
+    context.print(&operation, || operation_text(&operation, context.screen.now_ms))
 }
 
 async fn list(context: &Context, args: OpListArgs) -> Result<(), Failure> {

@@ -15,7 +15,7 @@ use crate::args::{Form, WaitArgs};
 use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::{Failure, subject_of};
-use crate::show::{Printer, item_line};
+use crate::show::{Printer, item_line, printable};
 
 /// Added to the operation's deadline. Exceeding it means that something is wrong with the clock or the cluster.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ pub async fn wait_or_detach(
         return detach(context, &operation);
     }
     let ended = wait_for(context, operation).await?;
-    if screen.quiet && screen.format == Form::Table {
+    if screen.is_terse() {
         return Ok(());
     }
     screen.print_one(&ended, || text(&ended))
@@ -74,19 +74,18 @@ async fn wait_with_line(context: &Context, operation: Operation, mut line: Progr
         outcome = tokio::time::timeout(limit, watch(context, &mut last, &mut line)) => outcome.ok(),
         _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
     };
+    let operation = Box::new(last);
     match outcome {
         None => Err(Failure::StillRunning {
-            operation: Box::new(last),
+            operation,
             waited: started.elapsed(),
         }),
         Some(Err(Failure::Interrupted { .. })) => Err(Failure::Interrupted {
-            operation: Some(Box::new(last)),
+            operation: Some(operation),
         }),
         Some(Err(failure)) => Err(failure),
-        Some(Ok(())) if last.state() == State::Done => Ok(last),
-        Some(Ok(())) => Err(Failure::Operation {
-            operation: Box::new(last),
-        }),
+        Some(Ok(())) if operation.state() == State::Done => Ok(*operation),
+        Some(Ok(())) => Err(Failure::Operation { operation }),
     }
 }
 
@@ -125,7 +124,7 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine)
             return Ok(());
         }
         let request = GetOperationRequest { id: last.id.clone() };
-        match context.client.open_stream(&action, request).await {
+        match context.open_stream(&action, request).await {
             Ok(mut stream) => loop {
                 match stream.message().await {
                     Ok(Some(operation)) => {
@@ -142,9 +141,7 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine)
                         last_contact = Instant::now();
                         break;
                     }
-                    Err(status) => {
-                        return Err(Failure::stream_broken(action, status.message()));
-                    }
+                    Err(status) => return Err(Failure::stream_broken(action, status.message())),
                 }
             },
             // The only server of a small cluster may be restarting.
@@ -172,7 +169,7 @@ pub struct ProgressLine {
 
 impl ProgressLine {
     pub fn new(screen: &Printer) -> Self {
-        let is_enabled = !screen.quiet && screen.format == Form::Table;
+        let is_enabled = screen.shows_notes();
         let is_updated = is_enabled && screen.is_terminal;
         let spinner = is_updated.then(|| ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()));
         let mut line = Self {
@@ -270,7 +267,7 @@ fn step_text(operation: &Operation) -> String {
         false if is_start && is_kept_waiting => "; Ctrl-C leaves the VM waiting",
         false => "",
     };
-    let step: String = step.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let step = printable(step);
     format!("{} {}: {step}{more}", operation.kind, subject_of(operation))
 }
 

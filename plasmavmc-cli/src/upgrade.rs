@@ -21,13 +21,6 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const UNREACHABLE_MESSAGE: &str = "the host is unreachable, so nothing was installed. To skip it, specify the other hosts with \
      --host";
 
-struct PackageUpload<'a> {
-    context: &'a Context,
-    sha256: String,
-    /// The hosts that are to be upgraded.
-    hosts: Vec<Host>,
-}
-
 pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if !args.yes && !is_interactive() {
         return Err(Failure::Usage(
@@ -36,39 +29,29 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     }
     let file = tokio::fs::read(&args.file).await;
     let file = file.map_err(|error| Failure::io(format!("read {}", args.file.display()), error))?;
-    let upgrade = PackageUpload {
-        context,
-        sha256: Sha256::digest(&file).iter().map(|byte| format!("{byte:02x}")).collect(),
-        hosts: select_hosts(context, &args.hosts).await?,
-    };
-    let names: Vec<&str> = upgrade.hosts.iter().map(|host| host.name.as_str()).collect();
+    let sha256 = crate::show::hex(&Sha256::digest(&file));
+    let hosts = select_hosts(context, &args.hosts).await?;
+    let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
+    let names = names.join(", ");
     if !args.yes {
-        let (file, sha256) = (args.file.display(), &upgrade.sha256);
-        confirm(&format!(
-            "Install {file} (SHA-256 {sha256}) as root on {}?",
-            names.join(", ")
-        ))?;
+        let file = args.file.display();
+        confirm(&format!("Install {file} (SHA-256 {sha256}) as root on {names}?"))?;
     }
     let mut version = String::new();
-    for host in &upgrade.hosts {
-        version = upgrade
-            .send(host, &file)
-            .await
-            .map_err(|failure| upload_error(host, failure))?
-            .version;
+    for host in &hosts {
+        let sent = send_package(context, host, &file, &sha256).await;
+        version = sent.map_err(|failure| upload_error(host, failure))?.version;
     }
     let request = UpgradeClusterRequest {
-        sha256: upgrade.sha256.clone(),
-        hosts: upgrade.hosts.iter().map(|host| host.id.clone()).collect(),
+        sha256,
+        hosts: hosts.iter().map(|host| host.id.clone()).collect(),
         drain: args.drain,
         force: args.force,
         wait: false,
         request_id: context.request_id(),
     };
     match progress::wait_for(context, context.call("upgrade", request).await?).await {
-        Ok(ended) => context.print(&ended, || {
-            format!("version {version} is running on {}", names.join(", "))
-        }),
+        Ok(ended) => context.print(&ended, || format!("version {version} is running on {names}")),
         Err(failure) => Err(failed_host(context, &failure).await.unwrap_or(failure)),
     }
 }
@@ -114,41 +97,32 @@ async fn select_hosts(context: &Context, named: &[String]) -> Result<Vec<Host>, 
     Ok(hosts)
 }
 
-impl PackageUpload<'_> {
-    fn request(&self, host: &Host) -> PackageRequest {
-        PackageRequest {
-            id: host.name.clone(),
-            sha256: self.sha256.clone(),
-        }
+async fn send_package(context: &Context, host: &Host, file: &[u8], sha256: &str) -> Result<HostPackage, Failure> {
+    let request = PackageRequest {
+        id: host.name.clone(),
+        sha256: sha256.to_owned(),
+    };
+    let existing = context.call("upgrade", request.clone()).await?;
+    if matches!(existing.state(), State::Installing | State::Runs) {
+        return Ok(existing);
     }
-
-    async fn get(&self, host: &Host) -> Result<HostPackage, Failure> {
-        self.context.call("upgrade", self.request(host)).await
-    }
-
-    async fn send(&self, host: &Host, file: &[u8]) -> Result<HostPackage, Failure> {
-        let existing = self.get(host).await?;
-        if matches!(existing.state(), State::Installing | State::Runs) {
-            return Ok(existing);
-        }
-        let mut line = ProgressLine::new(&self.context.screen);
-        line.set_message(format!("{}: uploading and verifying the package", host.name));
-        let mut package = Some(self.request(host));
-        let chunks = file
-            .chunks(CHUNK_BYTES)
-            .chain([&[][..]])
-            .map(|data| SendPackageRequest {
-                package: package.take(),
-                data: data.to_vec(),
-            });
-        let chunks = stream::iter(chunks.collect::<Vec<_>>());
-        // The server responds only after the whole file, which exceeds the default call timeout.
-        let channel = self.context.client.connect("upgrade");
-        let answer = UpgradeServiceClient::new(channel.await?).send_package(chunks).await;
-        Ok(answer
-            .map_err(|status| Failure::refused("upgrade", &status))?
-            .into_inner())
-    }
+    let mut line = ProgressLine::new(&context.screen);
+    line.set_message(format!("{}: uploading and verifying the package", host.name));
+    let mut package = Some(request);
+    let chunks = file
+        .chunks(CHUNK_BYTES)
+        .chain([&[][..]])
+        .map(|data| SendPackageRequest {
+            package: package.take(),
+            data: data.to_vec(),
+        });
+    let chunks = stream::iter(chunks.collect::<Vec<_>>());
+    // The server responds only after the whole file, which exceeds the default call timeout.
+    let channel = context.client.connect("upgrade");
+    let answer = UpgradeServiceClient::new(channel.await?).send_package(chunks).await;
+    Ok(answer
+        .map_err(|status| Failure::refused("upgrade", &status))?
+        .into_inner())
 }
 
 /// The error for a failed package upload to a host.

@@ -32,10 +32,9 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
         }
         UserCommand::List => {
             let users = context.call("list users", ListUsersRequest {}).await?.users;
-            let screen = &context.screen;
-            screen.print_list(&users, || users_table(&users, screen.colours))?;
+            context.print_table(&users, users_table)?;
             if users.is_empty() {
-                screen.print_note("no users; root on a cluster host does not need to log in");
+                context.note("no users; root on a cluster host does not need to log in");
             }
             Ok(())
         }

@@ -120,9 +120,7 @@ fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
     apply_options(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
     let file = environment_file(&vm, &app.scripts);
     context.note("note: the output includes the contents of the Compose file and .env, including any passwords");
-    context
-        .screen
-        .print_value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
+    context.print_value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
 }
 
 async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failure> {
@@ -136,8 +134,7 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
         choose_keys(context, vm.cloud_init.get_or_insert_default()).await?;
     } else {
         // An image stays declared as long as it exists. One that was deleted is not needed again.
-        let known = context.call("list images", ListImagesRequest { stale: false });
-        let known = known.await?.images;
+        let known = crate::images::list_images(context).await?;
         images.retain(|name| known.iter().any(|image| image.name == *name));
     }
     let images = images.into_iter().map(|name| PullImageRequest {

@@ -45,9 +45,9 @@ pub use patch::{PatchArgs, RebootWhen};
 pub use spec::{BoardArgs, CreateArgs, GuestArgs, PolicyArgs};
 pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
 pub use vms::{
-    CloneArgs, ConsoleArgs, DeleteArgs, ExplainArgs, GetArgs, ListArgs, MigrateArgs, Milestone, PowerArgs, ProxyArgs,
-    QuickArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs,
-    UsageArgs, VmCommand, WaitArgs, WatchArgs,
+    CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, Milestone, PowerArgs, ProxyArgs, QuickArgs,
+    RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs, VmArg,
+    VmCommand, WaitArgs, WatchArgs,
 };
 pub use volume::VolumeCommand;
 

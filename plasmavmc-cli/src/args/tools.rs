@@ -54,7 +54,7 @@ pub struct OpListArgs {
     pub limit: u32,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct EventsArgs {
     /// Keep printing new events until Ctrl-C
     #[arg(short, long)]

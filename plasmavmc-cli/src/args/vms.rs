@@ -138,10 +138,10 @@ pub enum VmCommand {
     },
     /// Explain a VM's state and show which hosts can run it
     #[command(after_help = "Example:\n  plasmavmc vm explain web")]
-    Explain(ExplainArgs),
+    Explain(VmArg),
     /// Show a guest's current and average resource usage; requires plasmavmc-agent in the guest
     #[command(after_help = "Examples:\n  plasmavmc vm usage web\n  plasmavmc vm usage web -o json")]
-    Usage(UsageArgs),
+    Usage(VmArg),
     /// List VMs and watch for changes
     #[command(after_help = "Examples:\n  plasmavmc vm watch\n  plasmavmc vm watch web -o json")]
     Watch(WatchArgs),
@@ -175,14 +175,7 @@ pub struct GetArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct ExplainArgs {
-    /// VM name, vmid or ID
-    #[arg(value_parser = parse_vm)]
-    pub vm: String,
-}
-
-#[derive(Debug, Args)]
-pub struct UsageArgs {
+pub struct VmArg {
     /// VM name, vmid or ID
     #[arg(value_parser = parse_vm)]
     pub vm: String,

@@ -16,7 +16,7 @@ use redact::redacted;
 use crate::args::{BundleArgs, EventsArgs};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Node, to_node};
+use crate::fields::{ApiMessage, Node, to_node};
 use crate::show::{event_line, format_timestamp, print};
 use crate::{events, operations, vms};
 
@@ -70,16 +70,10 @@ impl Bundle {
         self.add_json("status.json", status.map(|status| to_node(&status)));
         // With `stale`, a server that is cut off still returns what it knows.
         let hosts = client.call("list hosts", ListHostsRequest { stale: true }).await;
-        self.add_json(
-            "hosts.json",
-            hosts.map(|answer| answer.hosts.iter().map(to_node).collect()),
-        );
+        self.add_list("hosts.json", hosts.map(|answer| answer.hosts));
         self.add_vms(context).await;
         let operations = operations::fetch_all(context, "", true, MAX_OPERATIONS).await;
-        self.add_json(
-            "operations.json",
-            operations.map(|found| found.iter().map(to_node).collect()),
-        );
+        self.add_list("operations.json", operations);
         self.add_events(context).await;
         for server in client.servers() {
             let name = format!("metrics-{}.txt", server.address().replace([':', '/', '[', ']'], "_"));
@@ -104,31 +98,24 @@ impl Bundle {
         // VMs that run as they should come last.
         worst.sort_by_key(|vm| vm.power_on && vm.state() == plasmavmc_proto::api::vm::State::Running);
         for vm in worst.into_iter().take(MAX_EXPLAINED_VMS) {
-            let explained = context
-                .call("explain a VM", ExplainVmRequest { id: vm.id.clone() })
-                .await;
-            self.add_json(
-                &format!("explain/{}.json", vm.id),
-                explained.map(|explained| to_node(&explained)),
-            );
+            let request = ExplainVmRequest { id: vm.id.clone() };
+            let explained = context.call("explain a VM", request).await;
+            self.add_json(&format!("explain/{}.json", vm.id), explained.map(|it| to_node(&it)));
         }
     }
 
     async fn add_events(&mut self, context: &Context) {
-        let all = EventsArgs {
-            follow: false,
-            from: None,
-            vm: None,
-            host: None,
-            by: None,
-        };
-        match events::history(context, &all, None, EVENTS_IDLE_TIMEOUT).await {
+        match events::history(context, &EventsArgs::default(), None, EVENTS_IDLE_TIMEOUT).await {
             Ok(events) => {
                 let lines: String = events.iter().map(|event| format!("{}\n", event_line(event))).collect();
                 self.add("events.txt", &lines);
             }
             Err(failure) => self.missing.push(format!("events.txt: {failure}")),
         }
+    }
+
+    fn add_list<M: ApiMessage>(&mut self, name: &str, list: Result<Vec<M>, Failure>) {
+        self.add_json(name, list.map(|list| list.iter().map(to_node).collect()));
     }
 
     fn add_json(&mut self, name: &str, node: Result<Node, Failure>) {

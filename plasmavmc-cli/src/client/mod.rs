@@ -210,20 +210,15 @@ async fn attempt_on(server: &Server, limit: Duration, attempt: &Attempt<'_, '_>)
 /// Separates errors of the cluster from errors of the connection: only the latter have a local cause.
 fn classify_status(status: Status, limit: Duration) -> AttemptError {
     let is_local = std::error::Error::source(&status).is_some();
-    match status.code() {
-        _ if is_local && status.message().contains("Timeout expired") => {
-            AttemptError::Retryable(FailureCause::TimedOut(limit))
-        }
-        _ if is_local => AttemptError::Retryable(FailureCause::ConnectionLost(root_cause(&status))),
+    let unavailable = || FailureCause::Unavailable(ErrorResponse::from_status(&status));
+    AttemptError::Retryable(match status.code() {
+        _ if is_local && status.message().contains("Timeout expired") => FailureCause::TimedOut(limit),
+        _ if is_local => FailureCause::ConnectionLost(root_cause(&status)),
         // A member that is cut off from the cluster runs into its deadline, while other members answer at once.
-        Code::Unavailable | Code::DeadlineExceeded => {
-            AttemptError::Retryable(FailureCause::Unavailable(ErrorResponse::from_status(&status)))
-        }
-        Code::ResourceExhausted if is_overloaded(&status) => {
-            AttemptError::Retryable(FailureCause::Unavailable(ErrorResponse::from_status(&status)))
-        }
-        _ => AttemptError::Final(status),
-    }
+        Code::Unavailable | Code::DeadlineExceeded => unavailable(),
+        Code::ResourceExhausted if is_overloaded(&status) => unavailable(),
+        _ => return AttemptError::Final(status),
+    })
 }
 
 /// Whether this server has too many clients, watches or requests, as opposed to a full cluster. A server that refuses a

@@ -10,6 +10,7 @@ use tonic::transport::{self, Endpoint};
 use super::access::{Bearer, ServerAccess};
 use super::root_cause;
 use crate::failure::FailureCause;
+use crate::show::millis;
 
 /// Interval of keep-alive pings on a silent connection. They detect a host that lost its power.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,7 +61,7 @@ impl Server {
             Ok(Err(error)) => Err(FailureCause::Unreachable(root_cause(&error))),
             Err(_) => Err(FailureCause::Unreachable(format!(
                 "connection timed out after {}",
-                humantime::format_duration(whole_ms(timeout))
+                humantime::format_duration(Duration::from_millis(millis(timeout)))
             ))),
         }
     }
@@ -69,10 +70,6 @@ impl Server {
     pub(super) async fn disconnect(&self) {
         *self.channel.lock().await = None;
     }
-}
-
-fn whole_ms(duration: Duration) -> Duration {
-    Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 impl fmt::Display for Server {

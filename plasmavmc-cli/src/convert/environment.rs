@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::names;
-use crate::fields::{Mapping, Node};
+use crate::fields::{Mapping, Node, fields};
 
 /// The bridge that Proxmox makes for the network of its hosts. Every cluster has this network as `lan`.
 const MAIN_BRIDGE: &str = "vmbr0";
@@ -167,6 +167,14 @@ impl ConvertedVm {
         self.differences.push(format!("`{setting}`: {reason}"));
     }
 
+    /// Whether the value of a setting is valid here. If not, records why.
+    pub fn accepts<T>(&mut self, setting: &str, checked: Result<T, impl ToString>) -> bool {
+        if let Err(invalid) = &checked {
+            self.add_difference(setting, &invalid.to_string());
+        }
+        checked.is_ok()
+    }
+
     /// The place in the order in which VMs start: 1 comes first.
     pub fn set_start_order(&mut self, order: u64) {
         self.set("priority", FIRST_PRIORITY - order.min(MAX_START_ORDER));
@@ -205,14 +213,6 @@ impl ConvertedVm {
             indented(text, 3, &entry(name, disk));
         }
     }
-}
-
-/// A group of fields.
-pub fn fields<const N: usize>(fields: [(&str, Node); N]) -> Mapping {
-    fields
-        .into_iter()
-        .map(|(name, value)| (Node::from(name), value))
-        .collect()
 }
 
 /// One field with its value, as YAML.

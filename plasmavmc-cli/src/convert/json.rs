@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use plasmavmc_types::{PasswordHash, SshKey, UserName, VmNumber};
 use serde_yaml_ng::value::{Tag, TaggedValue};
 
-use super::environment::{ConvertedEnvironment, ConvertedVm, fields};
+use super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::{ConvertError, names};
-use crate::fields::{Mapping, Node, describe_value};
+use crate::fields::{Mapping, Node, describe_value, fields};
 use crate::parse::format_size_mb;
 use crate::vms::shell_quote;
 
@@ -233,29 +233,20 @@ impl VmDefinition<'_> {
             _ => Mapping::new(),
         };
         let mut take = |key: &str| config.shift_remove(key)?.as_str().map(str::to_owned);
-        if let Some(user) = take("username") {
-            match UserName::new(user.as_str()) {
-                Ok(_) => {
-                    settings.insert("user".into(), user.into());
-                }
-                Err(invalid) => vm.add_difference(&format!("user_config.username: {user}"), &invalid.to_string()),
-            }
+        if let Some(user) = take("username")
+            && vm.accepts(&format!("user_config.username: {user}"), UserName::new(user.as_str()))
+        {
+            settings.insert("user".into(), user.into());
         }
-        if let Some(key) = take("ssh_public_key") {
-            match SshKey::new(key.trim()) {
-                Ok(_) => {
-                    settings.insert("ssh_keys".into(), vec![key.trim()].into());
-                }
-                Err(invalid) => vm.add_difference("user_config.ssh_public_key", &invalid.to_string()),
-            }
+        if let Some(key) = take("ssh_public_key")
+            && vm.accepts("user_config.ssh_public_key", SshKey::new(key.trim()))
+        {
+            settings.insert("ssh_keys".into(), vec![key.trim()].into());
         }
-        if let Some(hash) = take("password_hash") {
-            match PasswordHash::new(hash.as_str()) {
-                Ok(_) => {
-                    settings.insert("password_hash".into(), hash.into());
-                }
-                Err(invalid) => vm.add_difference("user_config.password_hash", &invalid.to_string()),
-            }
+        if let Some(hash) = take("password_hash")
+            && vm.accepts("user_config.password_hash", PasswordHash::new(hash.as_str()))
+        {
+            settings.insert("password_hash".into(), hash.into());
         }
         for key in config.keys().filter_map(Node::as_str) {
             vm.add_difference(&format!("user_config.{key}"), "not supported");
@@ -301,10 +292,7 @@ impl VmDefinition<'_> {
             let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
             vm.add_difference(&format!("boot_delay: {delay}"), why);
         }
-        if self
-            .take("start_at_boot")
-            .is_some_and(|start| start == Node::Bool(false))
-        {
+        if self.take("start_at_boot") == Some(Node::Bool(false)) {
             vm.add_difference(
                 "start_at_boot: false",
                 "a running VM is always restarted after its host reboots",
@@ -352,10 +340,7 @@ impl VmDefinition<'_> {
 fn add_volume(vm: &mut ConvertedVm, volume: &Node) {
     let text = |key: &str| volume.get(key).and_then(Node::as_str).unwrap_or_default();
     let (name, mount_point) = (names::sanitize(text("name"), "disk"), text("mount_point"));
-    let size_mb = volume
-        .get("size_gb")
-        .and_then(number_of)
-        .and_then(|gb| gb.checked_mul(1024));
+    let size_mb = volume.get("size_gb").and_then(|gb| number_of(gb)?.checked_mul(1024));
     let is_free = !vm.names("disks").contains(&name);
     let why = match size_mb.filter(|_| is_free) {
         Some(size_mb) => {

@@ -67,12 +67,8 @@ pub fn prepare_import(id: u32, text: &str) -> Result<ProxmoxImport, String> {
     let mut environment = ConvertedEnvironment::default();
     proxmox::add(&mut environment, &format!("{id}.conf"), text).map_err(describe)?;
     let notes = environment.vms.iter().flat_map(|vm| vm.differences.clone()).collect();
-    proxmox::prepare_import(
-        crate::environments::parse_single_vm(&environment.to_yaml())?,
-        notes,
-        text,
-    )
-    .map_err(describe)
+    let vm = crate::environments::parse_single_vm(&environment.to_yaml())?;
+    proxmox::prepare_import(vm, notes, text).map_err(describe)
 }
 
 /// Adds the VMs of one file.
@@ -103,6 +99,14 @@ fn detect_kind(text: &str) -> Option<DefinitionKind> {
         .filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
     let is_setting = lines.next().is_some_and(|line| proxmox::parse_setting(line).is_some());
     is_setting.then_some(DefinitionKind::Proxmox)
+}
+
+/// Not guessed from the content, because a guest could write the header of another format into a raw disk.
+pub fn volume_format(volume: &str) -> &str {
+    match volume.rsplit_once('.') {
+        Some((_, format @ ("qcow2" | "vmdk"))) => format,
+        _ => "raw",
+    }
 }
 
 #[cfg(test)]

@@ -85,35 +85,27 @@ pub async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     if !args.local {
         findings.extend(servers::findings(context).await);
     }
-    context
-        .screen
-        .print_value(&findings, || format_findings(&findings, context.screen.colours))?;
-    match findings
-        .iter()
-        .filter(|finding| finding.verdict == CheckStatus::Bad)
-        .count()
-    {
+    context.print_value(&findings, || format_findings(&findings, context.screen.colours))?;
+    let bad = findings.iter().filter(|finding| finding.verdict == CheckStatus::Bad);
+    match bad.count() {
         0 => Ok(()),
         bad => Err(Failure::Unhealthy(bad)),
     }
 }
 
-fn status_label(verdict: CheckStatus) -> (&'static str, CellStyle) {
+fn status_label(verdict: CheckStatus) -> Cell {
     match verdict {
-        CheckStatus::Good => ("ok", CellStyle::Good),
-        CheckStatus::Note => ("note", CellStyle::Plain),
-        CheckStatus::Warning => ("warning", CellStyle::Warning),
-        CheckStatus::Bad => ("bad", CellStyle::Bad),
+        CheckStatus::Good => Cell::styled("ok", CellStyle::Good),
+        CheckStatus::Note => Cell::styled("note", CellStyle::Plain),
+        CheckStatus::Warning => Cell::styled("warning", CellStyle::Warning),
+        CheckStatus::Bad => Cell::styled("bad", CellStyle::Bad),
     }
 }
 
 fn format_findings(findings: &[Finding], colours: bool) -> String {
     let table = Table::new(findings)
         .column("CHECK", |finding| &finding.check)
-        .column("STATUS", |finding| {
-            let (text, style) = status_label(finding.verdict);
-            Cell::styled(text, style)
-        })
+        .column("STATUS", |finding| status_label(finding.verdict))
         .column("DETAILS", |finding| &finding.says);
     let remedies = findings.iter().filter(|finding| !finding.remedy.is_empty());
     let remedies: Vec<String> = remedies

@@ -9,7 +9,7 @@ use plasmavmc_proto::api::{
 use plasmavmc_types::ImageDigest;
 
 use super::defaults::strip_defaults;
-use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS};
+use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, vm_references};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, to_node};
@@ -23,25 +23,17 @@ const NO_SCRIPTS: &str = "scripts omitted: the cluster does not store their cont
 pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
     let mut requested = ExportFilter::read(objects).map_err(Failure::Usage)?;
     let client = &context.client;
-    let images = client
-        .call("list images", ListImagesRequest { stale: false })
-        .await?
-        .images;
+    let images = crate::images::list_images(context).await?;
     let offers = client.call("list images", ListOffersRequest {}).await?.offers;
-    let networks = client
-        .call("list networks", ListNetworksRequest { stale: false })
-        .await?;
+    let request = ListNetworksRequest { stale: false };
+    let networks = client.call("list networks", request).await?.networks;
     let vms = all_vms(context, ListVmsRequest::default()).await?;
     let is_offered = |image: &Image| offers.iter().any(|offer| offer.name == image.name);
     let mut file = ExportFile::default();
     for image in images.iter().filter(|image| requested.take_match("image", &image.name)) {
         file.add_image(image, is_offered(image));
     }
-    for network in networks
-        .networks
-        .iter()
-        .filter(|network| requested.take_match("network", &network.name))
-    {
+    for network in networks.iter().filter(|it| requested.take_match("network", &it.name)) {
         file.networks
             .insert(network.name.as_str().into(), network_node(network));
     }
@@ -145,11 +137,7 @@ impl ExportFile {
 
 fn network_node(network: &Network) -> Node {
     let mut fields = fields_of(network);
-    fields.retain(|name, _| {
-        !name
-            .as_str()
-            .is_some_and(|name| name == "name" || OUTPUT_ONLY_FIELDS.contains(&name))
-    });
+    fields.retain(|name, _| name != "name" && OUTPUT_ONLY_FIELDS.iter().all(|output| name != *output));
     Node::Mapping(fields)
 }
 
@@ -212,11 +200,8 @@ fn resolve_vm_names(spec: &mut VmSpec, names: &BTreeMap<&str, &str>) {
         }
     };
     spec.depends_on.iter_mut().for_each(|needed| name(&mut needed.vm));
-    if let Some(affinity) = &mut spec.affinity {
-        let others = affinity.apart_from.iter_mut().chain(&mut affinity.together_with);
-        let others = others.chain(&mut affinity.prefer_apart_from);
-        others.chain(&mut affinity.prefer_together_with).for_each(name);
-    }
+    let lists = spec.affinity.iter_mut().flat_map(vm_references);
+    lists.flatten().for_each(name);
 }
 
 fn by_name(items: &[Node], vm: &str) -> Node {

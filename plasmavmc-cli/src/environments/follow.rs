@@ -71,7 +71,7 @@ pub async fn apply_and_follow(
 
 async fn watch(context: &Context, work: &mut ApplyProgress, request: ApplyEnvironmentRequest) -> Result<(), Failure> {
     let action = format!("apply environment {}", work.name);
-    let mut stream = context.client.open_stream(&action, request).await?;
+    let mut stream = context.open_stream(&action, request).await?;
     loop {
         match stream.message().await {
             Ok(Some(message)) => work.handle_response(message),
@@ -178,7 +178,7 @@ struct ProgressLines {
 
 impl ProgressLines {
     fn new(screen: &Printer) -> Self {
-        let is_enabled = !screen.quiet && screen.format == Form::Table;
+        let is_enabled = screen.shows_notes();
         Self {
             live: (is_enabled && screen.is_terminal).then(MultiProgress::new),
             running: BTreeMap::new(),

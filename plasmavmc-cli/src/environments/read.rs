@@ -15,7 +15,7 @@ use super::check;
 use super::files::ParsedFiles;
 use super::source_map::SourceMap;
 use super::tree::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
-use crate::fields::{ApiMessage, Mapping, Node, descriptor, merge_all, with_suggestion};
+use crate::fields::{ApiMessage, Mapping, Node, descriptor, fields, merge_all, with_suggestion};
 use crate::parse::{DiskArg, format_of_file};
 use crate::vms::apply_defaults;
 
@@ -68,18 +68,15 @@ pub fn parse_environment(source: ParsedFiles) -> Result<ParsedEnvironment, Vec<S
         reader.errors.sort_by(|one, other| one.at.cmp(&other.at));
         return Err(reader.errors);
     }
-    let mut warnings = EnvironmentReader {
-        errors: Vec::new(),
-        source_map: reader.source_map,
-    };
+    // There are no errors, so all that the reader collects from here on are warnings.
     for (path, problem) in found.warnings {
-        warnings.error_at_path(&path, problem);
+        reader.error_at_path(&path, problem);
     }
     Ok(ParsedEnvironment {
         environment,
         is_named,
-        warnings: warnings.errors,
-        source_map: warnings.source_map,
+        warnings: reader.errors,
+        source_map: reader.source_map,
     })
 }
 
@@ -223,17 +220,10 @@ impl EnvironmentReader {
     }
 
     fn without_name(&mut self, mut entry: TreeEntry, field: &str) -> TreeEntry {
-        if let Some(name) = entry
-            .tree
-            .get("name")
-            .and_then(YamlTree::text)
-            .filter(|name| *name != entry.name)
-        {
-            let (field, problem) = (
-                format!("{field}.{}", entry.name),
-                format!("has a conflicting name: {name:?}"),
-            );
-            self.error(&entry.at, &field, problem);
+        let name = entry.tree.get("name").and_then(YamlTree::text);
+        if let Some(name) = name.filter(|name| *name != entry.name) {
+            let field = format!("{field}.{}", entry.name);
+            self.error(&entry.at, &field, format!("has a conflicting name: {name:?}"));
         }
         if let TreeValue::Map(fields) = &mut entry.tree.value {
             fields.retain(|field| field.name != "name");
@@ -244,18 +234,12 @@ impl EnvironmentReader {
     /// The same VM, but with groups by name instead of lists, so that it can be combined with others.
     fn key_lists_by_name(&mut self, mut tree: YamlTree, field: &str) -> YamlTree {
         if let TreeValue::Map(entries) = &mut tree.value {
-            for entry in entries
-                .iter_mut()
-                .filter(|entry| NAMED_LISTS.contains(&entry.name.as_str()))
-            {
+            for entry in entries {
                 // `disks: null` replaces what the template has.
-                if entry.tree.is_null() {
-                    continue;
+                if NAMED_LISTS.contains(&entry.name.as_str()) && !entry.tree.is_null() {
+                    let named = self.named_entries(entry.tree.clone(), &format!("{field}.{}", entry.name));
+                    entry.tree.value = TreeValue::Map(named);
                 }
-                let at = entry.tree.at.clone();
-                let named = self.named_entries(entry.tree.clone(), &format!("{field}.{}", entry.name));
-                let value = TreeValue::Map(named);
-                entry.tree = YamlTree { at, value };
             }
         }
         tree
@@ -334,12 +318,8 @@ impl EnvironmentReader {
             entry.tree.clone()
         };
         let mut tree = sections.defaults.get(&entry.name).cloned().unwrap_or(empty);
-        if let Some(template) = own
-            .get("template")
-            .or(tree.get("template"))
-            .filter(|tree| !tree.is_null())
-            .cloned()
-        {
+        let template = own.get("template").or(tree.get("template"));
+        if let Some(template) = template.filter(|tree| !tree.is_null()).cloned() {
             let name = template.text().unwrap_or_default();
             match sections.templates.iter().find(|known| known.name == name) {
                 Some(known) => tree = overlay("", tree, known.tree.clone()),
@@ -370,18 +350,10 @@ impl EnvironmentReader {
             self.error(&given.at, &format!("{field}.count"), problem);
             return Some(1);
         };
-        let cards = tree.get("nics").map(|nics| &nics.value);
-        let cards = match cards {
-            Some(TreeValue::Map(cards)) => cards.as_slice(),
-            _ => &[],
-        };
+        let cards = tree.get("nics").map(YamlTree::entries).unwrap_or_default();
         let of_cards = cards.iter().flat_map(|card| {
             let fields = ["mac", "address"].into_iter();
-            fields.filter_map(move |name| {
-                card.tree
-                    .get(name)
-                    .map(|tree| (format!("nics.{}.{name}", card.name), tree))
-            })
+            fields.filter_map(move |name| Some((format!("nics.{}.{name}", card.name), card.tree.get(name)?)))
         });
         let of_vm = ["vmid", "exposed_ports"].into_iter();
         let of_vm = of_vm.filter_map(|name| tree.get(name).map(|tree| (name.to_owned(), tree)));
@@ -475,13 +447,7 @@ impl EnvironmentReader {
                 Some(text) => {
                     self.source_map
                         .record(&path, &entry.at, &format!("{field}.{}", entry.name));
-                    let fields = [("name", entry.name.as_str()), ("run", text)];
-                    Node::Mapping(
-                        fields
-                            .into_iter()
-                            .map(|(name, text)| (name.into(), text.into()))
-                            .collect(),
-                    )
+                    Node::Mapping(fields([("name", entry.name.as_str().into()), ("run", text.into())]))
                 }
                 None => self.entry_node(entry, &path, field, &[]),
             };
@@ -626,16 +592,17 @@ fn expand_references(vm: &mut CreateVmRequest, instances: &BTreeMap<String, Vec<
         named(&needed.vm).into_iter().map(move |vm| Dependency { vm, until })
     });
     vm.depends_on = dependencies.collect();
-    if let Some(affinity) = &mut vm.affinity {
-        let Affinity {
-            apart_from,
-            together_with,
-            prefer_apart_from,
-            prefer_together_with,
-            ..
-        } = affinity;
-        for names in [apart_from, together_with, prefer_apart_from, prefer_together_with] {
-            *names = names.iter().flat_map(&named).collect();
-        }
+    for names in vm.affinity.iter_mut().flat_map(vm_references) {
+        *names = names.iter().flat_map(&named).collect();
     }
+}
+
+/// The lists that refer to other VMs.
+pub fn vm_references(affinity: &mut Affinity) -> [&mut Vec<String>; 4] {
+    [
+        &mut affinity.apart_from,
+        &mut affinity.together_with,
+        &mut affinity.prefer_apart_from,
+        &mut affinity.prefer_together_with,
+    ]
 }

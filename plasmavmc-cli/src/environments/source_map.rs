@@ -4,12 +4,6 @@ use std::collections::BTreeMap;
 
 use super::tree::SourceLocation;
 
-#[derive(Debug)]
-struct FieldSource {
-    location: SourceLocation,
-    field: String,
-}
-
 /// Command-line hints in server messages, and their equivalents in files.
 const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [
     ("`--nic network=private`", "`nics: {net0: {named: private}}`"),
@@ -22,23 +16,19 @@ const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [
 /// Maps a path in the message, such as `vms[3].disks[0].size_mb`, to its location and its path in the file, such as
 /// `vms.db.disks.root.size_mb`.
 #[derive(Debug, Default)]
-pub struct SourceMap(BTreeMap<String, FieldSource>);
+pub struct SourceMap(BTreeMap<String, (SourceLocation, String)>);
 
 impl SourceMap {
     pub fn record(&mut self, path: &str, at: &SourceLocation, field: &str) {
-        let source = FieldSource {
-            location: at.clone(),
-            field: field.to_owned(),
-        };
-        self.0.insert(path.to_owned(), source);
+        self.0.insert(path.to_owned(), (at.clone(), field.to_owned()));
     }
 
     /// An omitted field resolves to its closest parent.
     pub fn find(&self, path: &str) -> Option<(&SourceLocation, String)> {
         let mut known = path;
         loop {
-            if let Some(source) = self.0.get(known) {
-                return Some((&source.location, format!("{}{}", source.field, &path[known.len()..])));
+            if let Some((at, field)) = self.0.get(known) {
+                return Some((at, format!("{field}{}", &path[known.len()..])));
             }
             known = &known[..known.rfind(['.', '['])?];
         }

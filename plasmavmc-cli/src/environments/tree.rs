@@ -89,12 +89,17 @@ impl YamlTree {
         }
     }
 
+    /// Empty unless this is a group.
+    pub fn entries(&self) -> &[TreeEntry] {
+        match &self.value {
+            TreeValue::Map(entries) => entries,
+            _ => &[],
+        }
+    }
+
     /// The value of a field, if this is a group that has it.
     pub fn get(&self, name: &str) -> Option<&YamlTree> {
-        match &self.value {
-            TreeValue::Map(entries) => entries.iter().find(|entry| entry.name == name).map(|entry| &entry.tree),
-            _ => None,
-        }
+        Some(&self.entries().iter().find(|entry| entry.name == name)?.tree)
     }
 
     /// Describes the value for error messages.
@@ -142,7 +147,7 @@ pub fn parse(
         }
         if builder.open.len() > MAX_DEPTH || builder.count > MAX_VALUES {
             let line = builder.open.last().map_or(1, |open| open.at.line);
-            builder.error(line, "the file is too large or too deeply nested".to_owned());
+            builder.error(line, "the file is too large or too deeply nested");
             break;
         }
     }
@@ -188,12 +193,12 @@ impl TreeBuilder<'_> {
         }
     }
 
-    fn error(&mut self, line: usize, problem: String) {
+    fn error(&mut self, line: usize, problem: impl Into<String>) {
         let at = self.location(line);
         self.errors.push(SourceError {
             at,
             field: String::new(),
-            problem,
+            problem: problem.into(),
         });
     }
 
@@ -225,10 +230,7 @@ impl TreeBuilder<'_> {
                     self.count += tree.size();
                     self.put(tree, 0);
                 }
-                None => self.error(
-                    line,
-                    "recursive alias: it is inside the value that it refers to".to_owned(),
-                ),
+                None => self.error(line, "recursive alias: it is inside the value that it refers to"),
             },
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd => {}
         }
@@ -282,10 +284,7 @@ impl TreeBuilder<'_> {
         }
         for group in groups {
             let TreeValue::Map(others) = group.value else {
-                self.error(
-                    group.at.line,
-                    "<< requires a group of fields, such as <<: *common".to_owned(),
-                );
+                self.error(group.at.line, "<< requires a group of fields, such as <<: *common");
                 continue;
             };
             for other in others {
@@ -302,43 +301,27 @@ impl TreeBuilder<'_> {
         if anchor > 0 {
             self.anchors.insert(anchor, tree.clone());
         }
-        let problem = match self.open.last_mut().map(|open| &mut open.content) {
-            None => {
-                self.documents.push(tree);
-                return;
-            }
-            Some(PartialContent::List(items)) => {
-                items.push(tree);
-                return;
-            }
+        match self.open.last_mut().map(|open| &mut open.content) {
+            None => self.documents.push(tree),
+            Some(PartialContent::List(items)) => items.push(tree),
             Some(PartialContent::Map { entries, name, merged }) => match name.take() {
                 None => match name_of(&tree) {
-                    Some(text) => {
-                        *name = Some((text, tree.at));
-                        return;
-                    }
+                    Some(text) => *name = Some((text, tree.at)),
                     None => {
                         *name = Some((String::new(), tree.at.clone()));
-                        (tree.at.line, format!("{} is not a valid field name", tree.kind()))
+                        self.error(tree.at.line, format!("{} is not a valid field name", tree.kind()));
                     }
                 },
-                Some((name, _)) if name == "<<" => {
-                    merged.push(tree);
-                    return;
-                }
+                Some((name, _)) if name == "<<" => merged.push(tree),
                 Some((name, at)) => match entries.iter().find(|entry| entry.name == name) {
-                    Some(first) => (
-                        at.line,
-                        format!("{name} is specified twice, first on line {}", first.at.line),
-                    ),
-                    None => {
-                        entries.push(TreeEntry { name, at, tree });
-                        return;
+                    Some(first) => {
+                        let problem = format!("{name} is specified twice, first on line {}", first.at.line);
+                        self.error(at.line, problem);
                     }
+                    None => entries.push(TreeEntry { name, at, tree }),
                 },
             },
-        };
-        self.error(problem.0, problem.1);
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use plasmavmc_proto::api::Operation;
 use tonic::{Code, Status};
 
 pub use response::ErrorResponse;
-pub use text::{LOGIN_HINT, subject_of};
+pub use text::{LOGIN_HINT, subject_of, with_reason};
 
 /// The exit statuses of the program. The table is part of the interface, and of `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,17 +58,22 @@ pub struct FailedAttempt {
 }
 
 /// Why a request to one server failed.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum FailureCause {
     /// Nothing was sent, because the user is not logged in there.
+    #[error("you are not logged in to this server's cluster")]
     NotLoggedIn,
     /// No connection: nothing was sent.
+    #[error("{0}")]
     Unreachable(String),
     /// The connection broke, so it is unknown what the server did.
+    #[error("connection lost: {0}")]
     ConnectionLost(String),
     /// No response in time.
+    #[error("timed out after {}", text::format_rounded(*.0))]
     TimedOut(Duration),
     /// The server answered that it cannot do it now.
+    #[error("{}", text::with_reason(&.0.message, &.0.reason))]
     Unavailable(ErrorResponse),
 }
 
@@ -154,6 +159,11 @@ impl Failure {
             action: action.into(),
             source,
         }
+    }
+
+    /// Like `io`, for a cause that is not an error of the operating system.
+    pub fn cannot(action: impl Into<String>, why: impl ToString) -> Self {
+        Self::io(action, io::Error::other(why.to_string()))
     }
 
     pub fn stream_broken(action: impl Into<String>, why: impl Into<String>) -> Self {

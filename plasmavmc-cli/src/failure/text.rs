@@ -9,6 +9,7 @@ use tonic::Code;
 
 use super::{ErrorResponse, ExitKind, FailedAttempt, Failure, FailureCause, remedies};
 use crate::loopback::is_loopback;
+use crate::show::millis;
 
 pub const LOGIN_HINT: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
      NAME --role ROLE. On a cluster host, root does not need to log in";
@@ -18,15 +19,12 @@ impl Failure {
     pub fn to_text(&self) -> String {
         let mut lines = vec![format!("plasmavmc: {self}")];
         if let Some(answer) = self.error_response() {
-            lines.extend(
-                answer
-                    .fields
-                    .iter()
-                    .map(|(field, problem)| format!("  {field} {problem}")),
-            );
+            for (field, problem) in &answer.fields {
+                lines.push(format!("  {field} {problem}"));
+            }
         }
-        if let Failure::NoServerAvailable { tried, .. } = self {
-            lines.extend(tried.iter().map(|tried| format!("  {}: {}", tried.server, tried.cause)));
+        for tried in self.attempts() {
+            lines.push(format!("  {}: {}", tried.server, tried.cause));
         }
         lines.extend(self.remedies().into_iter().map(|remedy| format!("  -> {remedy}")));
         if let Some(reason) = self.reason() {
@@ -40,21 +38,12 @@ impl Failure {
 
     /// The same as a JSON object.
     pub fn to_json(&self) -> Value {
-        let fields = self
-            .error_response()
-            .map(|answer| answer.fields.clone())
-            .unwrap_or_default();
+        let fields = self.error_response().into_iter().flat_map(|answer| &answer.fields);
         let fields: Vec<Value> = fields
-            .into_iter()
             .map(|(field, problem)| json!({"field": field, "problem": problem}))
             .collect();
-        let tried: Vec<Value> = match self {
-            Failure::NoServerAvailable { tried, .. } => tried
-                .iter()
-                .map(|tried| json!({"server": tried.server, "why": tried.cause.to_string()}))
-                .collect(),
-            _ => Vec::new(),
-        };
+        let describe = |tried: &FailedAttempt| json!({"server": tried.server, "why": tried.cause.to_string()});
+        let tried: Vec<Value> = self.attempts().iter().map(describe).collect();
         json!({"error": {
             "exit_status": self.exit() as u8,
             "code": self.code().map(code_name),
@@ -65,6 +54,13 @@ impl Failure {
             "servers_tried": tried,
             "operation": self.operation().map(|operation| operation.id.clone()),
         }})
+    }
+
+    fn attempts(&self) -> &[FailedAttempt] {
+        match self {
+            Failure::NoServerAvailable { tried, .. } => tried,
+            _ => &[],
+        }
     }
 
     fn error_response(&self) -> Option<&ErrorResponse> {
@@ -212,19 +208,6 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
     remedies
 }
 
-impl std::fmt::Display for FailureCause {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            FailureCause::NotLoggedIn => f.write_str("you are not logged in to this server's cluster"),
-            FailureCause::Unreachable(why) => write!(f, "{why}"),
-            FailureCause::ConnectionLost(why) => write!(f, "connection lost: {why}"),
-            FailureCause::TimedOut(after) => write!(f, "timed out after {}", format_rounded(*after)),
-            FailureCause::Unavailable(answer) if answer.reason.is_empty() => write!(f, "{}", answer.message),
-            FailureCause::Unavailable(answer) => write!(f, "{} ({})", answer.message, answer.reason),
-        }
-    }
-}
-
 /// The code an operation failed with.
 pub(super) fn code_of(operation: &Operation) -> Code {
     if operation.state() == operation::State::Cancelled {
@@ -281,9 +264,17 @@ pub(super) fn differences(count: usize) -> String {
 /// Milliseconds below a second, whole seconds above.
 pub(super) fn format_rounded(duration: Duration) -> String {
     let rounded = if duration < Duration::from_secs(1) {
-        Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+        Duration::from_millis(millis(duration))
     } else {
         Duration::from_secs(duration.as_secs())
     };
     humantime::format_duration(rounded).to_string()
+}
+
+/// A message, followed by its reason for programs if it has one.
+pub fn with_reason(message: &str, reason: &str) -> String {
+    match reason {
+        "" => message.to_owned(),
+        reason => format!("{message} ({reason})"),
+    }
 }

@@ -81,5 +81,10 @@ pub fn describe_value(node: &Node) -> String {
     }
 }
 
+/// A group of fields.
+pub fn fields<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> Mapping {
+    entries.into_iter().map(|(name, value)| (name.into(), value)).collect()
+}
+
 #[cfg(test)]
 mod tests;

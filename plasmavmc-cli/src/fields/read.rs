@@ -14,6 +14,10 @@ pub struct FieldError {
 }
 
 impl FieldError {
+    fn wrong_type(path: &str, node: &Node, expected: &str) -> Self {
+        Self::new(path, format!("is {}; expected {expected}", describe_value(node)))
+    }
+
     pub fn new(path: &str, problem: impl Into<String>) -> Self {
         Self {
             path: path.to_owned(),
@@ -46,8 +50,7 @@ pub fn merge_all<M: ApiMessage>(message: &M, node: &Node) -> Result<M, Vec<Field
 
 fn merge_into(message: &mut DynamicMessage, node: &Node, path: &str, errors: &mut Vec<FieldError>) {
     let Node::Mapping(fields) = node else {
-        let problem = format!("is {}; expected a group of fields", describe_value(node));
-        errors.push(FieldError::new(path, problem));
+        errors.push(FieldError::wrong_type(path, node, "a group of fields"));
         return;
     };
     for (name, value) in fields {
@@ -102,10 +105,7 @@ fn merge_string_map(
     path: &str,
 ) -> Result<(), FieldError> {
     let (Node::Mapping(entries), Value::Map(texts)) = (node, message.get_field_mut(field)) else {
-        return Err(FieldError::new(
-            path,
-            format!("is {}; expected a map of strings", describe_value(node)),
-        ));
+        return Err(FieldError::wrong_type(path, node, "a map of strings"));
     };
     for (key, value) in entries {
         let text = |node: &Node| match node {
@@ -120,13 +120,8 @@ fn merge_string_map(
             texts.remove(&MapKey::String(key));
             continue;
         }
-        let needed = || {
-            FieldError::new(
-                path,
-                format!("has {key} set to {}; expected a string", describe_value(value)),
-            )
-        };
-        let value = text(value).ok_or_else(needed)?;
+        let problem = || format!("has {key} set to {}; expected a string", describe_value(value));
+        let value = text(value).ok_or_else(|| FieldError::new(path, problem()))?;
         texts.insert(MapKey::String(key), Value::String(value));
     }
     Ok(())
@@ -142,10 +137,7 @@ fn read_field(
         return read_value(field, node, path, errors);
     }
     let Node::Sequence(items) = node else {
-        return Err(FieldError::new(
-            path,
-            format!("is {}; expected a list", describe_value(node)),
-        ));
+        return Err(FieldError::wrong_type(path, node, "a list"));
     };
     let mut values = Vec::new();
     for (index, item) in items.iter().enumerate() {
@@ -163,7 +155,7 @@ fn read_value(
     path: &str,
     errors: &mut Vec<FieldError>,
 ) -> Result<Value, FieldError> {
-    let needs = |what: &str| FieldError::new(path, format!("is {}; expected {what}", describe_value(node)));
+    let needs = |what: &str| FieldError::wrong_type(path, node, what);
     match (field.kind(), node) {
         (Kind::Message(of), _) => {
             let mut message = DynamicMessage::new(of);
@@ -243,24 +235,15 @@ pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
     }
     let common = |known: &str| known.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
     let closeness = |known: &String| (edit_distance(word, known), std::cmp::Reverse(common(known)));
-    let close = known
-        .iter()
-        .min_by_key(|known| closeness(known))
-        .map(|known| (edit_distance(word, known), known));
-    match close {
-        Some((distance, suggestion)) if distance <= 2 && distance < word.len() => {
-            format!("{prefix}; did you mean {suggestion}?")
-        }
-        // `memory` instead of `memory_mb`.
-        _ if known.iter().any(|known| has_suffix(known, word)) => {
-            let suggestion: Vec<&str> = known
-                .iter()
-                .filter(|known| has_suffix(known, word))
-                .map(String::as_str)
-                .collect();
-            format!("{prefix}; did you mean {}?", suggestion.join(" or "))
-        }
-        _ => format!("{prefix}; expected one of {}", known.join(", ")),
+    let is_close = |known: &&String| edit_distance(word, known) < word.len().min(3);
+    if let Some(suggestion) = known.iter().min_by_key(|known| closeness(known)).filter(is_close) {
+        return format!("{prefix}; did you mean {suggestion}?");
+    }
+    // `memory` instead of `memory_mb`.
+    let longer: Vec<String> = known.iter().filter(|known| has_suffix(known, word)).cloned().collect();
+    match longer.is_empty() {
+        true => format!("{prefix}; expected one of {}", known.join(", ")),
+        false => format!("{prefix}; did you mean {}?", longer.join(" or ")),
     }
 }
 

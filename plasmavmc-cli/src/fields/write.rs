@@ -8,6 +8,7 @@ use prost_reflect::{
 };
 
 use super::{ApiMessage, Node, descriptor, short_name};
+use crate::show::hex;
 
 /// A message, with every field.
 pub fn to_node<M: ApiMessage>(message: &M) -> Node {
@@ -53,11 +54,7 @@ fn value_to_node(value: &Value, kind: &Kind) -> Node {
         Value::F32(value) => (*value).into(),
         Value::F64(value) => (*value).into(),
         Value::String(text) => text.as_str().into(),
-        Value::Bytes(bytes) => bytes
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-            .into(),
+        Value::Bytes(bytes) => hex(bytes).into(),
         Value::EnumNumber(number) => match kind {
             Kind::Enum(of) => enum_name(of, *number).into(),
             _ => (*number).into(),

@@ -72,7 +72,6 @@ async fn get(
     let action = progress.action.clone();
     let not_written = |error| Failure::io(format!("write {}", to.display()), error);
     let mut chunks = context
-        .client
         .open_stream(&action, ReadGuestFileRequest { id: vm, path })
         .await?;
     let mut file = PrivateFile::create(&to).map_err(not_written)?;

@@ -5,11 +5,12 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 
 use plasmavmc_proto::api::exec_end::End;
+use plasmavmc_proto::api::guest_service_client::GuestServiceClient;
 use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse};
 use tokio::time::timeout;
-use tonic::{Response, Streaming};
 
 use super::client;
+use crate::client::Channel;
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::transfer::failure_from_status;
@@ -19,17 +20,6 @@ const MAX_INPUT_BYTES: usize = 1_000_000;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lets the server time out first and report the reason.
 const GRACE: Duration = Duration::from_secs(10);
-
-/// The output and exit status of a program.
-#[derive(Debug)]
-pub struct ExecOutput {
-    pub stdout: Vec<u8>,
-    pub stderr: Vec<u8>,
-    /// The output was longer than the guest agent keeps.
-    is_truncated: bool,
-    /// `None` if the guest reported no exit status.
-    pub exit: Option<End>,
-}
 
 pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<(), Failure> {
     let mut words = command.into_iter();
@@ -43,18 +33,12 @@ pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<
         input: standard_input()?,
         timeout_s: u32::try_from(limit_s).unwrap_or(u32::MAX).max(1),
     };
-    let timeout_s = request.timeout_s;
-    let mut client = client(context, &action).await?;
-    let begun = async {
-        let answer = client.exec_in_guest(request).await;
-        answer
-            .map(Response::into_inner)
-            .map_err(|status| failure_from_status(&action, &status))
-    };
-    let output = collect_output(&action, timeout_s, begun)
-        .await
-        .map_err(with_shell_exit_code)?;
-    finish(context, &action, &output)
+    let limit = Duration::from_secs(request.timeout_s.into()) + GRACE;
+    let client = client(context, &action).await?;
+    let output = timeout(limit, collect_output(client, &action, request)).await;
+    let timed_out = |_| Failure::stream_broken(&action, format!("timed out after {} s", limit.as_secs()));
+    let output = output.map_err(timed_out)?.map_err(with_shell_exit_code)?;
+    finish(context, &action, output)
 }
 
 /// If the guest could not start the program, the exit status distinguishes "not found" from "not executable".
@@ -72,35 +56,23 @@ fn with_shell_exit_code(failure: Failure) -> Failure {
     }
 }
 
+/// Joins all responses into one, with the whole output and the exit status.
 async fn collect_output(
+    mut client: GuestServiceClient<Channel>,
     action: &str,
-    timeout_s: u32,
-    begun: impl Future<Output = Result<Streaming<ExecInGuestResponse>, Failure>>,
-) -> Result<ExecOutput, Failure> {
-    let limit = Duration::from_secs(timeout_s.into()) + GRACE;
-    let broke_off = |why: String| Failure::stream_broken(action, why);
-    let read = async {
-        let (mut chunks, mut stdout, mut stderr) = (begun.await?, Vec::new(), Vec::new());
-        while let Some(chunk) = chunks
-            .message()
-            .await
-            .map_err(|status| failure_from_status(action, &status))?
-        {
-            stdout.extend(chunk.stdout);
-            stderr.extend(chunk.stderr);
-            if let Some(end) = chunk.end {
-                return Ok(ExecOutput {
-                    stdout,
-                    stderr,
-                    is_truncated: end.output_truncated,
-                    exit: end.end,
-                });
-            }
-        }
-        Err(broke_off("the server did not report an exit status".to_owned()))
-    };
-    let output = timeout(limit, read).await;
-    output.unwrap_or_else(|_| Err(broke_off(format!("timed out after {} s", limit.as_secs()))))
+    request: ExecInGuestRequest,
+) -> Result<ExecInGuestResponse, Failure> {
+    let failed = |status| failure_from_status(action, &status);
+    let unfinished = || Failure::stream_broken(action, "the server did not report an exit status");
+    let mut chunks = client.exec_in_guest(request).await.map_err(failed)?.into_inner();
+    let mut output = ExecInGuestResponse::default();
+    while output.end.is_none() {
+        let chunk = chunks.message().await.map_err(failed)?.ok_or_else(unfinished)?;
+        output.stdout.extend(chunk.stdout);
+        output.stderr.extend(chunk.stderr);
+        output.end = chunk.end;
+    }
+    Ok(output)
 }
 
 /// The program's standard input. Empty on a terminal: interactive users use a console instead.
@@ -128,13 +100,14 @@ fn write_output(to: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints what the program in the guest has printed, and ends this one in the same way.
-fn finish(context: &Context, action: &str, output: &ExecOutput) -> Result<(), Failure> {
+fn finish(context: &Context, action: &str, output: ExecInGuestResponse) -> Result<(), Failure> {
     write_output(&mut io::stdout().lock(), &output.stdout)?;
     write_output(&mut io::stderr().lock(), &output.stderr)?;
-    if output.is_truncated {
+    let ended = output.end.unwrap_or_default();
+    if ended.output_truncated {
         context.note("the output was truncated: it exceeded the guest agent's limit");
     }
-    match output.exit {
+    match ended.end {
         Some(End::ExitCode(0)) => Ok(()),
         // Any exit status is possible, also those that have a meaning of their own in this program.
         Some(End::ExitCode(code)) => std::process::exit(code),

@@ -22,10 +22,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
         ImageCommand::List { available: false } => list(context).await,
         ImageCommand::List { available: true } => {
             let answer = context.call("list available images", ListOffersRequest {}).await?;
-            let offers = answer.offers;
-            context
-                .screen
-                .print_list(&offers, || catalogue_table(&offers, context.screen.colours))
+            context.print_table(&answer.offers, catalogue_table)
         }
         ImageCommand::Pull(args) => {
             let format = match (&args.url, args.format) {
@@ -63,7 +60,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
     }
 }
 
-async fn list_images(context: &Context) -> Result<Vec<Image>, Failure> {
+pub async fn list_images(context: &Context) -> Result<Vec<Image>, Failure> {
     let request = ListImagesRequest { stale: false };
     Ok(context.call("list images", request).await?.images)
 }
@@ -99,18 +96,11 @@ async fn pull(
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
-    let ImportArgs {
-        source,
-        name,
-        format,
-        image,
-    } = args;
-    let format = format
-        .map_or_else(|| format_of_file(&source), Ok)
-        .map_err(Failure::Usage)?;
-    let name = name
-        .map_or_else(|| image_name_of_file(&source), Ok)
-        .map_err(Failure::Usage)?;
+    let ImportArgs { source, image, .. } = args;
+    let format = args.format.map_or_else(|| format_of_file(&source), Ok);
+    let format = format.map_err(Failure::Usage)?;
+    let name = args.name.map_or_else(|| image_name_of_file(&source), Ok);
+    let name = name.map_err(Failure::Usage)?;
     if source.contains("://") {
         return pull(context, name, source, format, image).await;
     }

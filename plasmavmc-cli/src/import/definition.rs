@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use plasmavmc_proto::api::{AgentPolicy, CreateVmRequest, Disk, DiskBus, Nic, NicModel, nic::Network};
+use plasmavmc_proto::api::nic::Network;
+use plasmavmc_proto::api::{AgentPolicy, CreateVmRequest, Disk, DiskBus, Nic, NicModel};
 use roxmltree::Node;
 
 use crate::convert::allowed_name;
@@ -37,6 +38,14 @@ impl VmDefinition {
         described
     }
 
+    pub fn note(&mut self, note: impl Into<String>) {
+        self.notes.push(note.into());
+    }
+
+    pub fn unsupported(&mut self, device: impl Into<String>) {
+        self.unsupported_devices.push(device.into());
+    }
+
     pub fn add_disk(&mut self, bus: DiskBus, size_mb: u64, file: Option<DiskFile>) {
         self.vm.disks.push(Disk {
             name: format!("disk{}", self.files.len()),
@@ -56,8 +65,7 @@ impl VmDefinition {
             NicModel::E1000
         };
         if ours == NicModel::E1000 && !["", "e1000"].contains(&model.as_str()) {
-            self.notes
-                .push(format!("network card {name} uses e1000 instead of {model}"));
+            self.note(format!("network card {name} uses e1000 instead of {model}"));
         }
         self.vm.nics.push(Nic {
             name,

@@ -39,13 +39,8 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
         disk.size_mb = disk.size_mb.max(size_bytes.div_ceil(1 << 20));
     }
     set_options(vm, &args);
-    apply_options(
-        context,
-        vm,
-        ("the VM", &definition.unsupported_devices, &definition.notes),
-        &args.arrival,
-    )
-    .await?;
+    let original = ("the VM", &definition.unsupported_devices[..], &definition.notes[..]);
+    apply_options(context, vm, original, &args.arrival).await?;
     context.note(&summary(vm));
     let sends = async {
         let mut upload = VmUpload::begin(context, vm, &definition.uuid, &args.arrival).await?;
@@ -62,10 +57,8 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
             .try_for_each(SourceImage::check_unchanged)
             .map(|()| upload)
     };
-    let ended = interruptible(context, "import cancelled, no VM was created", sends)
-        .await?
-        .complete()
-        .await?;
+    let upload = interruptible(context, "import cancelled, no VM was created", sends).await?;
+    let ended = upload.complete().await?;
     if vm.disks.iter().any(|disk| disk.bus() == DiskBus::Sata) {
         let hint = "if the guest cannot find its disk (cloud images have no SATA driver), import it \
              again with --virtio";
@@ -183,7 +176,7 @@ async fn open_disks(paths: &[PathBuf]) -> Result<(VmDefinition, SourceImages), F
     }
     apply_defaults(&mut definition.vm, &VmDefaults::default());
     let note = "disk images contain no VM configuration: set it with --memory, --vcpus and --uefi";
-    definition.notes.push(note.to_owned());
+    definition.note(note);
     Ok((definition, images))
 }
 
@@ -198,7 +191,7 @@ fn uefi_vars(definition: &mut VmDefinition) -> Vec<u8> {
     if vars.is_none() && definition.vm.firmware() != Firmware::Bios {
         let note = "UEFI boot entries are reset; if the guest does not boot, start its boot loader in \
              'vm screen'";
-        definition.notes.push(note.to_owned());
+        definition.note(note);
     }
     vars.unwrap_or_default()
 }

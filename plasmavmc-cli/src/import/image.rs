@@ -43,7 +43,7 @@ pub struct RawSegment {
 }
 
 fn read_error(path: &Path, reason: impl ToString) -> Failure {
-    Failure::io(format!("read {}", path.display()), io::Error::other(reason.to_string()))
+    Failure::cannot(format!("read {}", path.display()), reason)
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
@@ -69,10 +69,8 @@ fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
     };
     let number = |at: usize| u64::from(u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
     if format == "vpc" && head.starts_with(b"conectix") && head[60..64] == DIFFERENCING {
-        return Err(read_error(
-            path,
-            "differencing disks are not supported. Merge the disk with its parent first",
-        ));
+        let reason = "differencing disks are not supported. Merge the disk with its parent first";
+        return Err(read_error(path, reason));
     }
     // The fields are data offset, block size and block count.
     let is_vdi = format == "vdi" && number(0x40) == 0xbeda_107f;
@@ -153,10 +151,8 @@ impl SourceImage {
         let ending = path.extension().map(|ending| ending.to_string_lossy().to_lowercase());
         let format = match (trusted, ending.as_deref()) {
             (None, _) if path.to_string_lossy().ends_with("-flat.vmdk") => {
-                return Err(read_error(
-                    path,
-                    "this is a VMDK data file. Specify the small .vmdk descriptor file next to it",
-                ));
+                let reason = "this is a VMDK data file. Specify the small .vmdk descriptor file next to it";
+                return Err(read_error(path, reason));
             }
             (Some(format), _) | (_, Some(format @ ("raw" | "qcow2" | "vmdk" | "vdi" | "vhdx"))) => format,
             (_, Some("vhd")) => "vpc",
@@ -186,10 +182,8 @@ impl SourceImage {
             .strip_prefix(b"KDMV")
             .is_none_or(|rest| rest[8..16] == [0; 8])
         {
-            return Err(read_error(
-                archive,
-                "the archive contains a disk that is not a VMDK. Unpack it with tar, and import the .ovf file",
-            ));
+            let reason = "the archive contains a disk that is not a VMDK. Unpack it with tar, and import the .ovf file";
+            return Err(read_error(archive, reason));
         }
         let size = size.next_multiple_of(512);
         let member = json!({ "driver": "raw", "offset": offset, "size": size, "file": file_node(archive)? });
@@ -235,10 +229,8 @@ impl SourceImage {
             run_sandboxed(path, &mut command, &readable, None).await?.status.code(),
             Some(0 | 3 | 63)
         ) {
-            return Err(read_error(
-                path,
-                "the file is damaged or truncated: run 'qemu-img check' for details",
-            ));
+            let reason = "the file is damaged or truncated: run 'qemu-img check' for details";
+            return Err(read_error(path, reason));
         }
         let size_bytes = info["virtual-size"].as_u64().filter(|size| *size > 0);
         Ok(Self {

@@ -22,16 +22,10 @@ pub fn read(domain: Node<'_, '_>) -> Result<VmDefinition, String> {
                 let boot_index = attribute(child(device, "boot"), "order").parse::<u32>().ok();
                 order.extend(boot_index.zip(definition.vm.disks.last().map(|disk| disk.name.clone())));
             }
-            "disk" if attribute(device, "device") == "lun" => {
-                definition.unsupported_devices.push("a SCSI device".to_owned())
-            }
-            "disk" => definition
-                .notes
-                .push(format!("the {} drive is not imported", attribute(device, "device"))),
+            "disk" if attribute(device, "device") == "lun" => definition.unsupported("a SCSI device"),
+            "disk" => definition.note(format!("the {} drive is not imported", attribute(device, "device"))),
             "interface" => read_nic(&mut definition, device),
-            kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => {
-                definition.unsupported_devices.push(format!("<{kind}>"))
-            }
+            kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => definition.unsupported(format!("<{kind}>")),
             _ => {}
         }
     }
@@ -50,9 +44,7 @@ fn read_os(definition: &mut VmDefinition, os: Node<'_, '_>) -> Result<(), String
         "pc".clone_into(&mut definition.vm.machine);
     }
     if child(os, "kernel").is_some() {
-        definition
-            .unsupported_devices
-            .push("a <kernel> from its host".to_owned());
+        definition.unsupported("a <kernel> from its host");
     }
     if attribute(os, "firmware") == "efi" || attribute(child(os, "loader"), "type") == "pflash" {
         let has_keys = |it: Node<'_, '_>| (attribute(it, "name"), attribute(it, "enabled")) == ("enrolled-keys", "yes");
@@ -80,11 +72,8 @@ fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), St
              path in <source file='...'/>"
         )
     })?;
-    if descendants(disk, "encryption")
-        .chain(descendants(disk, "slice"))
-        .next()
-        .is_some()
-    {
+    let has = |element| descendants(disk, element).next().is_some();
+    if has("encryption") || has("slice") {
         return Err(format!(
             "disk {name} is encrypted by the host, or is a slice of a file. Convert it to a plain file first"
         ));
@@ -94,16 +83,12 @@ fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), St
         "scsi" => DiskBus::VirtioScsi,
         "sata" => DiskBus::Sata,
         other => {
-            definition
-                .notes
-                .push(format!("disk {name} is on SATA instead of {other}"));
+            definition.note(format!("disk {name} is on SATA instead of {other}"));
             DiskBus::Sata
         }
     };
     if child(disk, "shareable").or(child(disk, "readonly")).is_some() {
-        definition
-            .notes
-            .push(format!("disk {name} is imported as a private, writable copy"));
+        definition.note(format!("disk {name} is imported as a private, writable copy"));
     }
     // Defaults to raw as libvirt does, because a guest could write the header of another format into a raw disk.
     let format = Some(attribute(child(disk, "driver"), "type")).filter(|format| !format.is_empty());
@@ -114,18 +99,12 @@ fn read_disk(definition: &mut VmDefinition, disk: Node<'_, '_>) -> Result<(), St
 
 fn read_nic(definition: &mut VmDefinition, card: Node<'_, '_>) {
     let network = match (attribute(card, "type"), attribute(child(card, "source"), "network")) {
-        ("hostdev", _) => {
-            return definition
-                .unsupported_devices
-                .push("a passthrough network card".to_owned());
-        }
+        ("hostdev", _) => return definition.unsupported("a passthrough network card"),
         ("user", _) | ("network", "default") => PRIVATE,
         _ => LAN,
     };
     if child(card, "vlan").is_some() {
-        definition
-            .notes
-            .push("the VLAN tag is not imported; use --network to select a network in that VLAN".to_owned());
+        definition.note("the VLAN tag is not imported; use --network to select a network in that VLAN");
     }
     let (model, mac) = (child(card, "model"), child(card, "mac"));
     definition.add_nic(network, attribute(model, "type"), attribute(mac, "address"));

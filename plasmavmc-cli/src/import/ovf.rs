@@ -58,7 +58,7 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<VmDefinition, String> {
             }
             DISK_DRIVE | LOGICAL_DISK => read_disk(&mut definition, envelope, text(item, "HostResource"))?,
             _ if subtype.contains("tpm") || subtype.contains("passthrough") && !subtype.contains("cdrom") => {
-                definition.unsupported_devices.push(subtype.to_owned());
+                definition.unsupported(subtype);
             }
             _ => {}
         }
@@ -69,11 +69,11 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<VmDefinition, String> {
         definition.vm.set_firmware(Firmware::Uefi);
     }
     if descendants(system, "TrustedPlatformModule").any(|it| !matches!(attribute(it, "type"), "" | "None")) {
-        definition.unsupported_devices.push("a TPM".to_owned());
+        definition.unsupported("a TPM");
     }
     if descendants(system, "Property").next().is_some() {
         let note = "appliance properties, such as a password or an address, are not passed to the guest";
-        definition.notes.push(note.to_owned());
+        definition.note(note);
     }
     Ok(definition)
 }

@@ -28,13 +28,8 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     let config = source.config().await?;
     let mut plan =
         prepare_import(args.id, &config).map_err(|problem| Failure::Usage(format!("{source_label}: {problem}")))?;
-    apply_options(
-        context,
-        &mut plan.vm,
-        (&source_label, &plan.unsupported_devices, &plan.notes),
-        &args.arrival,
-    )
-    .await?;
+    let original = (source_label.as_str(), &plan.unsupported_devices[..], &plan.notes[..]);
+    apply_options(context, &mut plan.vm, original, &args.arrival).await?;
     let is_running = !source.is_stopped().await?;
     if is_running && !args.yes {
         confirm(&format!("Copy {source_label}, then shut down the source VM?"))?;

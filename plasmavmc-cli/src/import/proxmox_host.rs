@@ -52,10 +52,7 @@ impl ProxmoxVm {
     }
 
     fn command_error(&self, command: &str, reason: impl ToString) -> Failure {
-        Failure::io(
-            format!("run '{command}' on {}", self.login),
-            std::io::Error::other(reason.to_string()),
-        )
+        Failure::cannot(format!("run '{command}' on {}", self.login), reason)
     }
 
     async fn run(&self, command: &str) -> Result<String, Failure> {
@@ -98,15 +95,11 @@ impl ProxmoxVm {
     }
 
     pub fn open(&self, volume: &str) -> Result<RemoteVolume, Failure> {
-        // Not guessed from the content, because a guest could write the header of another format into a raw disk.
-        let format = ["qcow2", "vmdk"]
-            .into_iter()
-            .find(|ending| volume.ends_with(&format!(".{ending}")));
         let command = format!(
             "perl -e {} -- {} {}",
             shell_quote(READ_VOLUME_SCRIPT),
             shell_quote(volume),
-            format.unwrap_or("raw")
+            crate::convert::volume_format(volume)
         );
         let mut child = self
             .ssh(&command)
@@ -127,10 +120,7 @@ impl ProxmoxVm {
 
 impl RemoteVolume {
     fn read_error(&self, reason: impl ToString) -> Failure {
-        Failure::io(
-            format!("read volume {}", self.name),
-            std::io::Error::other(reason.to_string()),
-        )
+        Failure::cannot(format!("read volume {}", self.name), reason)
     }
 
     /// In the last pass, every block has to be readable.

@@ -6,13 +6,14 @@
 mod value;
 mod wire;
 
+use value::display_value;
+use wire::{GetRequest, KeyValue, RangeRequest};
+
 use crate::args::KvCommand;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::fields::{Mapping, Node};
 use crate::show::{Cell, Table};
-use value::display_value;
-use wire::{GetRequest, KeyValue, RangeRequest};
 
 /// Number of keys per request.
 const PAGE_SIZE: u32 = 500;
@@ -28,9 +29,7 @@ pub async fn run(context: &Context, command: KvCommand) -> Result<(), Failure> {
         } => {
             let pairs = range(context, &prefix, keys_only, stale, limit as usize).await?;
             let node: Node = pairs.iter().map(|pair| to_node(pair, keys_only)).collect();
-            context
-                .screen
-                .print_value(&node, || table(&pairs, keys_only, context.screen.colours))
+            context.print_value(&node, || table(&pairs, keys_only, context.screen.colours))
         }
     }
 }
@@ -47,9 +46,7 @@ async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
         return Err(Failure::refused(action, &status));
     };
     let node = to_node(&pair, false);
-    context
-        .screen
-        .print_value(&node, || serde_yaml_ng::to_string(&node).unwrap_or_default())
+    context.print_value(&node, || serde_yaml_ng::to_string(&node).unwrap_or_default())
 }
 
 async fn range(

@@ -1,6 +1,7 @@
 //! Formats values of the store, which are JSON.
 
 use crate::fields::Node;
+use crate::show::hex;
 
 /// A value as a tree, or as text or hexadecimal if it is not JSON.
 pub fn display_value(key: &[u8], value: &[u8]) -> Node {
@@ -14,11 +15,7 @@ pub fn display_value(key: &[u8], value: &[u8]) -> Node {
 fn text_or_hex(value: &[u8]) -> Node {
     match std::str::from_utf8(value) {
         Ok(text) if !text.contains(|c: char| c.is_control() && c != '\n') => text.into(),
-        _ => value
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-            .into(),
+        _ => hex(value).into(),
     }
 }
 

@@ -37,10 +37,8 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
         _ => return Err("cannot specify more than one of user, bridge and network".to_owned()),
     };
     let mac = pairs.take("mac").map(str::parse::<MacAddress>).transpose();
-    let queues = pairs
-        .take("queues")
-        .map(|text| (text, text.parse::<u32>()))
-        .unwrap_or(("", Ok(0)));
+    let queues = pairs.take("queues").unwrap_or("0");
+    let invalid_queues = |_| format!("queues is {queues:?}; expected a number");
     let address = pairs.take("address").unwrap_or_default();
     if !address.is_empty() && address.parse::<Ipv4Addr>().is_err() {
         return Err(format!(
@@ -55,9 +53,7 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
             .unwrap_or_default(),
         network: Some(network),
         model: pairs.take_choice("model", MODELS)?.unwrap_or_default().into(),
-        queues: queues
-            .1
-            .map_err(|_| format!("queues is {:?}; expected a number", queues.0))?,
+        queues: queues.parse().map_err(invalid_queues)?,
         address: address.to_owned(),
         bandwidth_mb: parse_bandwidth_mb(pairs.take("bandwidth"))?,
     })

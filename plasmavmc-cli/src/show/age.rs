@@ -38,6 +38,11 @@ pub fn format_timestamp(ms: u64) -> String {
     }
 }
 
+/// The time, and how long ago it was.
+pub fn timestamp_with_age(now_ms: u64, then_ms: u64) -> String {
+    format!("{} ({} ago)", format_timestamp(then_ms), age(now_ms, then_ms))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

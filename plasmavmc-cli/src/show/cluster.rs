@@ -8,7 +8,7 @@ use super::detail::DetailView;
 use super::table::{Cell, CellStyle, Table};
 
 pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
-    let mut detail = DetailView::new();
+    let mut detail = DetailView::default();
     detail.line("failover", failover_text(status));
     detail.line("cluster", &status.cluster_id);
     let quorum = if status.has_quorum {

@@ -10,10 +10,6 @@ pub struct DetailView {
 }
 
 impl DetailView {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Adds a line, unless the value is empty.
     pub fn line(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
         let value = printable(&value.into());
@@ -31,12 +27,8 @@ impl DetailView {
     }
 
     pub fn render(&self) -> String {
-        let width = self
-            .lines
-            .iter()
-            .map(|(name, _)| name.chars().count())
-            .max()
-            .unwrap_or(0);
+        let widths = self.lines.iter().map(|(name, _)| name.chars().count());
+        let width = widths.max().unwrap_or(0);
         let line = |(name, value): &(String, String)| format!("{name:width$}  {value}");
         self.lines.iter().map(line).collect::<Vec<_>>().join("\n")
     }

@@ -23,13 +23,10 @@ pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
         .column("PROBLEM", |part| &part.problem);
     let mut lines = vec![table.render(colours)];
     lines.extend(remedies(&health.parts));
+    let last_response = last_response_text(health, now_ms);
     lines.push(match health.boot_id.as_str() {
-        "" => format!("last response: {}", last_response_text(health, now_ms)),
-        boot => format!(
-            "last response: {}, boot {}",
-            last_response_text(health, now_ms),
-            printable(boot)
-        ),
+        "" => format!("last response: {last_response}"),
+        boot => format!("last response: {last_response}, boot {}", printable(boot)),
     });
     lines.join("\n")
 }
@@ -59,48 +56,36 @@ fn last_response_text(health: &GuestHealth, now_ms: u64) -> String {
 /// The state of each hop between the server and the guest agent.
 pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
     let channel = health.channel.clone().unwrap_or_default();
-    let answers = health
-        .parts
-        .iter()
-        .any(|part| part.name == "agent" && part.state() == State::Ok);
-    let agent = match answers {
+    let agent = match agent_is_ok(health) {
         true => "responding",
         false if now_ms.saturating_sub(health.checked_at_ms) < RECENT_RESPONSE_MS => {
             "responded recently, but did not complete the check"
         }
         false => "not responding",
     };
-    let mut detail = DetailView::new();
+    let qemu = match channel.connected {
+        true => format!("connected to process {}", channel.peer_pid),
+        false => "not connected; QEMU retries every second".to_owned(),
+    };
+    let port = match channel.opened {
+        true => "opened by a program",
+        false => "not opened by any program",
+    };
+    let queue = match channel.command.as_str() {
+        "" => "empty".to_owned(),
+        command => format!("running {command}, {} queued", channel.waiting),
+    };
+    let mut detail = DetailView::default();
     detail
-        .line(
-            "server to QEMU",
-            match channel.connected {
-                true => format!("connected to process {}", channel.peer_pid),
-                false => "not connected; QEMU retries every second".to_owned(),
-            },
-        )
-        .line(
-            "port in the guest",
-            match channel.opened {
-                true => "opened by a program",
-                false => "not opened by any program",
-            },
-        )
+        .line("server to QEMU", qemu)
+        .line("port in the guest", port)
         .line("agent", agent)
         .line("last response", last_response_text(health, now_ms))
-        .line(
-            "queue",
-            match channel.command.as_str() {
-                "" => "empty".to_owned(),
-                command => format!("running {command}, {} queued", channel.waiting),
-            },
-        );
-    let channel = health
-        .parts
-        .iter()
-        .filter(|part| matches!(part.name.as_str(), "port" | "agent"));
+        .line("queue", queue);
+    let mut parts = health.parts.clone();
+    parts.retain(|part| matches!(part.name.as_str(), "port" | "agent"));
     let mut lines = vec![detail.render()];
-    lines.extend(remedies(&channel.cloned().collect::<Vec<_>>()));
+    lines.extend(remedies(&parts));
     lines.join("\n")
 }
 
@@ -126,7 +111,7 @@ pub fn info_text(info: &GuestInfo) -> String {
         let words: Vec<&str> = words.map(String::as_str).filter(|word| !word.is_empty()).collect();
         words.join(" ")
     });
-    let mut detail = DetailView::new();
+    let mut detail = DetailView::default();
     detail
         .line("name", info.hostname.as_str())
         .line("system", info.os.as_str())
@@ -139,6 +124,11 @@ pub fn info_text(info: &GuestInfo) -> String {
         .lines("network", interfaces)
         .line("logged in", info.users.join(", "));
     detail.render()
+}
+
+pub fn agent_is_ok(health: &GuestHealth) -> bool {
+    let mut parts = health.parts.iter();
+    parts.any(|part| part.name == "agent" && part.state() == State::Ok)
 }
 
 #[cfg(test)]

@@ -7,27 +7,27 @@ use super::format_duration_ms;
 use super::table::{Cell, CellStyle, Table};
 use crate::parse::format_size_mb;
 
-fn state_text(host: &Host) -> (String, CellStyle) {
+fn state_cell(host: &Host) -> Cell {
     match host.state() {
-        host::State::Unspecified => ("unspecified".to_owned(), CellStyle::Plain),
-        host::State::Alive => ("online".to_owned(), CellStyle::Good),
-        host::State::Silent => (
+        host::State::Unspecified => Cell::styled("unspecified", CellStyle::Plain),
+        host::State::Alive => Cell::styled("online", CellStyle::Good),
+        host::State::Silent => Cell::styled(
             format!("unreachable ({})", format_duration_ms(host.heartbeat_age_ms)),
             CellStyle::Bad,
         ),
-        host::State::New => ("new".to_owned(), CellStyle::Faint),
-        host::State::Fenced => ("fenced".to_owned(), CellStyle::Bad),
-        host::State::Witness => ("witness".to_owned(), CellStyle::Plain),
+        host::State::New => Cell::styled("new", CellStyle::Faint),
+        host::State::Fenced => Cell::styled("fenced", CellStyle::Bad),
+        host::State::Witness => Cell::styled("witness", CellStyle::Plain),
     }
 }
 
-fn mode_text(host: &Host) -> (&'static str, CellStyle) {
+fn mode_cell(host: &Host) -> Cell {
     match host.mode() {
-        host::Mode::Unspecified => ("unspecified", CellStyle::Plain),
-        host::Mode::Active => ("active", CellStyle::Plain),
-        host::Mode::Draining => ("draining", CellStyle::Warning),
-        host::Mode::Maintenance => ("maintenance", CellStyle::Warning),
-        host::Mode::ShuttingDown => ("shutting down", CellStyle::Warning),
+        host::Mode::Unspecified => Cell::styled("unspecified", CellStyle::Plain),
+        host::Mode::Active => Cell::styled("active", CellStyle::Plain),
+        host::Mode::Draining => Cell::styled("draining", CellStyle::Warning),
+        host::Mode::Maintenance => Cell::styled("maintenance", CellStyle::Warning),
+        host::Mode::ShuttingDown => Cell::styled("shutting down", CellStyle::Warning),
     }
 }
 
@@ -38,14 +38,8 @@ pub fn hosts_table(hosts: &[Host], colours: bool) -> String {
     };
     Table::new(hosts)
         .column("NAME", |host| &host.name)
-        .column("STATE", |host| {
-            let (text, style) = state_text(host);
-            Cell::styled(text, style)
-        })
-        .column("MODE", |host| {
-            let (text, style) = mode_text(host);
-            Cell::styled(text, style)
-        })
+        .column("STATE", state_cell)
+        .column("MODE", mode_cell)
         .column("VMS", |host| usage(host, host.vms.to_string()))
         .column("VCPUS", |host| {
             usage(host, format!("{}/{}", host.vcpus_used, host.vcpus))
@@ -135,9 +129,10 @@ pub(super) fn format_space_mb(mb: u64) -> String {
 }
 
 pub fn host_text(host: &Host) -> String {
-    let mut detail = DetailView::new();
+    let mut detail = DetailView::default();
     detail.line("name", &host.name).line("id", &host.id);
-    detail.line("state", state_text(host).0).line("mode", mode_text(host).0);
+    detail.line("state", state_cell(host).text);
+    detail.line("mode", mode_cell(host).text);
     if host.state() == host::State::Witness {
         detail.line("addresses", host.addresses.join(", "));
         return detail.render();

@@ -20,7 +20,7 @@ mod volume;
 
 use std::io;
 use std::io::{IsTerminal, Write};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anstream::{AutoStream, ColorChoice};
 use serde::Serialize;
@@ -34,7 +34,7 @@ pub use age::{age, format_duration_ms, format_timestamp};
 pub use backups::{backup_states_table, backups_table, plans_table, short_id, snapshots_table, targets_table};
 pub use cluster::{host_loss_table, members_table, status_text, timings_table};
 pub use event::event_line;
-pub use guests::{channel_text, health_text, info_text};
+pub use guests::{agent_is_ok, channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
 pub use images::{catalogue_table, images_table};
 pub use operations::{item_line, operation_text, operations_table};
@@ -63,6 +63,16 @@ impl Printer {
             is_terminal: io::stderr().is_terminal(),
             now_ms: now_ms(),
         }
+    }
+
+    /// Whether notes and progress are printed. They are for people.
+    pub fn shows_notes(&self) -> bool {
+        !self.quiet && self.format == Form::Table
+    }
+
+    /// Whether `--quiet` reduces the result to ids. JSON and YAML are always complete.
+    pub fn is_terse(&self) -> bool {
+        self.quiet && self.format == Form::Table
     }
 
     /// Prints one message: as text for people, otherwise in full.
@@ -100,7 +110,7 @@ impl Printer {
 
     /// Prints additional information for people. Programs and `--quiet` get none.
     pub fn print_note(&self, text: &str) {
-        if !self.quiet && self.format == Form::Table {
+        if self.shows_notes() {
             // If standard error is closed, nobody can be informed about it.
             let _ = writeln!(io::stderr(), "{text}");
         }
@@ -144,8 +154,15 @@ pub fn print(text: &str) -> Result<(), Failure> {
 }
 
 pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 use plasmavmc_proto::api::operation::State;
 use plasmavmc_proto::api::{Operation, OperationItem, OperationStep, Progress};
 
+use super::age::timestamp_with_age;
 use super::detail::DetailView;
 use super::images::format_bytes;
 use super::table::{Cell, CellStyle, Table};
 use super::{age, format_duration_ms, format_timestamp};
-use crate::failure::subject_of;
+use crate::failure::{subject_of, with_reason};
 
 fn state_text(state: State) -> (&'static str, CellStyle) {
     match state {
@@ -23,8 +24,7 @@ fn state_text(state: State) -> (&'static str, CellStyle) {
 /// The current step, or the result.
 fn status_text(operation: &Operation) -> String {
     match &operation.error {
-        Some(error) if error.reason.is_empty() => error.message.clone(),
-        Some(error) => format!("{} ({})", error.message, error.reason),
+        Some(error) => with_reason(&error.message, &error.reason),
         None => step_text(operation),
     }
 }
@@ -76,7 +76,7 @@ pub fn operations_table(operations: &[Operation], colours: bool, now_ms: u64) ->
 }
 
 pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
-    let mut detail = DetailView::new();
+    let mut detail = DetailView::default();
     let about = match operation.image.is_empty() {
         _ if operation.parameters.contains_key("environment") => "environment",
         _ if !operation.subject.is_empty() => "subject",
@@ -98,14 +98,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
     detail
         .line("host", &operation.host)
         .line("requested by", &operation.requested_by);
-    detail.line(
-        "created",
-        format!(
-            "{} ({} ago)",
-            format_timestamp(operation.created_at_ms),
-            age(now_ms, operation.created_at_ms)
-        ),
-    );
+    detail.line("created", timestamp_with_age(now_ms, operation.created_at_ms));
     detail.lines("items", operation.items.iter().map(item_line));
     let steps = operation.steps.iter();
     detail.lines("steps", steps.map(|step| step_line(step, operation.created_at_ms)));

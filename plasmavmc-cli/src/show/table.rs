@@ -15,7 +15,7 @@ pub enum CellStyle {
 /// One cell of a row.
 #[derive(Debug, Clone)]
 pub struct Cell {
-    text: String,
+    pub text: String,
     style: CellStyle,
     is_right_aligned: bool,
 }

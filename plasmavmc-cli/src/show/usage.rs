@@ -57,7 +57,7 @@ fn cpu_line(report: &Report) -> String {
 }
 
 pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
-    let mut detail = DetailView::new();
+    let mut detail = DetailView::default();
     detail.lines("guest", usage_lines(telemetry));
     // The sum of a value over a time window, weighted by the length of each period.
     let sum = |span_s: u64, value: fn(&Period) -> u64| -> u64 {

@@ -3,6 +3,7 @@
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CloudInit, ExplainVmResponse, HostVerdict, Vm, VmSpec};
 
+use super::age::timestamp_with_age;
 use super::detail::{DetailView, format_inline};
 use super::operations::operations_table;
 use super::table::{Cell, CellStyle, Table, printable};
@@ -105,7 +106,7 @@ fn ipv4_addresses(vm: &Vm) -> Vec<&str> {
 
 /// One VM with everything that the user chose.
 pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
-    let mut detail = DetailView::new();
+    let mut detail = DetailView::default();
     detail
         .line("name", &vm.name)
         .line("vmid", vm.vmid.to_string())
@@ -125,12 +126,8 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
         .line("ready", ready_text(vm, now_ms))
         .line("qemu", qemu_text(vm))
         .line("last exit", &vm.last_exit);
-    detail.lines(
-        "conditions",
-        vm.conditions
-            .iter()
-            .map(|condition| format!("{}: {}", condition.name, condition.text)),
-    );
+    let conditions = vm.conditions.iter().map(|it| format!("{}: {}", it.name, it.text));
+    detail.lines("conditions", conditions);
     let errors = vm.cloud_init.iter().flat_map(|result| &result.errors);
     detail.lines("cloud-init errors", errors);
     detail.lines("guest", vm.telemetry.iter().flat_map(usage_lines));
@@ -138,14 +135,7 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
     detail.line("generation", vm.generation.to_string());
     detail.line("incarnation", vm.incarnation.to_string());
     if vm.created_at_ms > 0 {
-        detail.line(
-            "created",
-            format!(
-                "{} ({} ago)",
-                format_timestamp(vm.created_at_ms),
-                age(now_ms, vm.created_at_ms)
-            ),
-        );
+        detail.line("created", timestamp_with_age(now_ms, vm.created_at_ms));
     }
     if let Some(spec) = &vm.spec {
         spec_lines(&mut detail, spec);
@@ -159,7 +149,7 @@ fn ready_text(vm: &Vm, now_ms: u64) -> String {
     match vm.ready_since_ms {
         0 if has_ready_check && vm.state() == State::Running => "not yet".to_owned(),
         0 => String::new(),
-        since_ms => format!("since {} ({} ago)", format_timestamp(since_ms), age(now_ms, since_ms)),
+        since_ms => format!("since {}", timestamp_with_age(now_ms, since_ms)),
     }
 }
 
@@ -239,12 +229,9 @@ pub fn explain_text(explained: &ExplainVmResponse, colours: bool, now_ms: u64) -
                 "{when:>5} ago  {}: {} (revision {})",
                 decision.kind, decision.text, decision.revision
             ));
-            lines.extend(
-                decision
-                    .evidence
-                    .iter()
-                    .map(|fact| format!("           because {fact}")),
-            );
+            for fact in &decision.evidence {
+                lines.push(format!("           because {fact}"));
+            }
         }
         parts.push(lines.join("\n"));
     }

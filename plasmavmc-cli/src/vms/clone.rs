@@ -25,12 +25,8 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
         return progress::detach(context, &operation);
     }
     let mut vms = Vec::new();
-    for item in progress::wait_for(context, operation)
-        .await?
-        .items
-        .iter()
-        .filter(|item| item.action == "create")
-    {
+    let ended = progress::wait_for(context, operation).await?;
+    for item in ended.items.iter().filter(|item| item.action == "create") {
         vms.push(fetch_vm(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
     }
     let screen = &context.screen;

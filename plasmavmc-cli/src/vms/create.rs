@@ -190,7 +190,7 @@ fn ssh_blocked_hint(spec: &VmSpec) -> Option<String> {
 }
 
 pub(super) fn print_created(context: &Context, vm: &Vm) -> Result<(), Failure> {
-    if context.screen.quiet && context.screen.format == Form::Table {
+    if context.screen.is_terse() {
         return show::print(&vm.id);
     }
     context.print(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
@@ -207,10 +207,7 @@ pub(super) async fn find_start_operation(
         };
         return context.call("get the operation", request).await.map(Some);
     }
-    Ok(operations::fetch_all(context, &vm.id, true, 1)
-        .await?
-        .into_iter()
-        .next())
+    Ok(operations::fetch_all(context, &vm.id, true, 1).await?.pop())
 }
 
 /// Reads the file first; flags override it.

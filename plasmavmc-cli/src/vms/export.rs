@@ -28,19 +28,15 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
         .create(directory)
         .and_then(|()| directory.canonicalize());
     let directory = created.map_err(|error| Failure::io(format!("create {}", directory.display()), error))?;
-    let written = interruptible(
-        context,
-        "the partial export is deleted",
-        write(context, &action, &vm, &directory),
-    )
-    .await;
+    let export = write(context, &action, &vm, &directory);
+    let written = interruptible(context, "the partial export is deleted", export).await;
     // A partial disk file would look complete.
     let consistency = written.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
     if consistency != "off" {
         context.note("the VM is running, so the export does not include later writes");
     }
     let (name, shown) = (&vm.name, directory.display());
-    context.screen.print_value(&directory, || {
+    context.print_value(&directory, || {
         format!(
             "exported {name} to {shown}\n  \
              on Proxmox:    sh proxmox.sh VMID STORAGE\n  \
@@ -52,7 +48,6 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
 /// Returns the consistency level of the export.
 async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
     let mut messages = context
-        .client
         .open_stream(action, ExportVmRequest { id: vm.id.clone() })
         .await?;
     let mut next = async || match timeout(MESSAGE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None)) {

@@ -10,7 +10,7 @@ use crate::loopback::is_loopback;
 /// Prints the addresses of a VM's exposed ports, in human-readable output only.
 pub async fn print_endpoints(context: &Context, vm: &Vm) {
     let spec = vm.spec.as_ref().filter(|spec| !spec.exposed_ports.is_empty());
-    let is_for_people = !context.screen.quiet && context.screen.format == Form::Table;
+    let is_for_people = context.screen.shows_notes();
     let Some(spec) = spec.filter(|_| is_for_people) else {
         return;
     };

@@ -3,7 +3,7 @@
 use plasmavmc_proto::api::{ExplainVmRequest, GetVmRequest, GetVmTelemetryRequest, ListVmsRequest, Vm};
 
 use super::exposed_ports;
-use crate::args::{ExplainArgs, GetArgs, ListArgs, UsageArgs};
+use crate::args::{GetArgs, ListArgs, VmArg};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{explain_text, usage_text, vm_text, vms_table};
@@ -24,7 +24,7 @@ pub async fn get(context: &Context, args: GetArgs) -> Result<(), Failure> {
         stale: args.stale,
     };
     let vm = context.call(&action, request).await?;
-    if context.screen.quiet && context.screen.format == crate::args::Form::Table {
+    if context.screen.is_terse() {
         return crate::show::print(&vm.id);
     }
     context.print(&vm, || vm_text(&vm, context.screen.now_ms))?;
@@ -50,7 +50,7 @@ pub async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
             "no VMs; create one with: plasmavmc vm create web --image debian-12"
         });
     }
-    if screen.quiet && screen.format == crate::args::Form::Table {
+    if screen.is_terse() {
         let ids: Vec<&str> = vms.iter().map(|vm| vm.id.as_str()).collect();
         return crate::show::print(&ids.join("\n"));
     }
@@ -74,14 +74,14 @@ pub async fn list_pages(context: &Context, action: &str, mut request: ListVmsReq
     }
 }
 
-pub async fn explain(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
+pub async fn explain(context: &Context, args: VmArg) -> Result<(), Failure> {
     let action = format!("explain vm {}", args.vm);
     let explained = context.call(&action, ExplainVmRequest { id: args.vm }).await?;
     let screen = &context.screen;
     screen.print_one(&explained, || explain_text(&explained, screen.colours, screen.now_ms))
 }
 
-pub async fn usage(context: &Context, args: UsageArgs) -> Result<(), Failure> {
+pub async fn usage(context: &Context, args: VmArg) -> Result<(), Failure> {
     let action = format!("get the resource usage of vm {}", args.vm);
     let request = GetVmTelemetryRequest {
         id: args.vm,

@@ -12,7 +12,7 @@ use crate::args::Milestone;
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::progress::ProgressLine;
-use crate::show::{private_addresses, vm_line};
+use crate::show::{agent_is_ok, private_addresses, vm_line};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SSH_PORT: u16 = 22;
@@ -73,8 +73,7 @@ pub async fn wait_for_fresh_status(context: &Context, vm: &str) {
 async fn agent_responds(context: &Context, vm: &str) -> bool {
     let request = CheckGuestRequest { id: vm.to_owned() };
     let health = context.client.call_slow("query the guest agent", request).await;
-    let is_answer = |part: &GuestPart| part.name == "agent" && part.state() == guest_part::State::Ok;
-    health.is_ok_and(|health| health.parts.iter().any(is_answer))
+    health.is_ok_and(|health| agent_is_ok(&health))
 }
 
 async fn poll(

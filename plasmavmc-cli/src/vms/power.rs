@@ -18,7 +18,7 @@ use crate::client::UnaryCall;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
-use crate::show::{format_duration_ms, state_name, vm_line};
+use crate::show::{format_duration_ms, millis, state_name, vm_line};
 
 pub async fn start(context: &Context, args: StartArgs) -> Result<(), Failure> {
     rolling::run(context, PowerCommand::Start, args.power, args.until.until, &[]).await
@@ -29,14 +29,8 @@ pub async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
 }
 
 pub async fn reboot(context: &Context, args: RebootArgs) -> Result<(), Failure> {
-    rolling::run(
-        context,
-        PowerCommand::Reboot,
-        args.power,
-        args.until.until,
-        &args.check.checks,
-    )
-    .await
+    let checks = &args.check.checks;
+    rolling::run(context, PowerCommand::Reboot, args.power, args.until.until, checks).await
 }
 
 pub async fn restart(context: &Context, args: RestartArgs) -> Result<(), Failure> {
@@ -182,7 +176,7 @@ pub async fn wait_and_report(
     wait: WaitArgs,
 ) -> Result<(), Failure> {
     let text = |ended: &Operation| {
-        let took = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let took = millis(started.elapsed());
         let name = match ended.vm_name.as_str() {
             "" => summary.vm,
             name => name,

@@ -35,15 +35,10 @@ impl PowerCommand {
         }
     }
 
-    async fn send(
-        self,
-        context: &Context,
-        vm: &str,
-        request_id: String,
-        timeout: Option<Duration>,
-    ) -> Result<Operation, Failure> {
+    async fn send(self, context: &Context, vm: &str, timeout: Option<Duration>) -> Result<Operation, Failure> {
         let (client, doing) = (&context.client, format!("{} {vm}", self.verb_forms().0));
         let (id, wait, timeout_s) = (vm.to_owned(), false, timeout_seconds(timeout));
+        let request_id = context.request_id();
         // The four requests have the same fields, but no common type.
         macro_rules! ask {
             ($request:ident $(, $force:ident)?) => {{
@@ -77,30 +72,15 @@ pub async fn run(
     let (verb, past) = command.verb_forms();
     let only = args.vms.first().filter(|_| args.vms.len() == 1 && checks.is_empty());
     let operation = match only {
-        Some(vm) => {
-            command
-                .send(context, vm, context.request_id(), args.guest_timeout)
-                .await?
-        }
+        Some(vm) => command.send(context, vm, args.guest_timeout).await?,
         None => {
-            context
-                .call(
-                    &format!("{verb} vms"),
-                    batch_request(context, command, &args, until, checks),
-                )
-                .await?
+            let request = batch_request(context, command, &args, until, checks);
+            context.call(&format!("{verb} vms"), request).await?
         }
     };
     let subject = only.unwrap_or(&operation.subject).clone();
-    if let Err(failure) = wait_and_report(
-        context,
-        ActionSummary::new(verb, past, &subject),
-        begun,
-        operation,
-        args.wait,
-    )
-    .await
-    {
+    let summary = ActionSummary::new(verb, past, &subject);
+    if let Err(failure) = wait_and_report(context, summary, begun, operation, args.wait).await {
         if let Failure::Operation { operation } = &failure {
             report_stopped_vms(context, command, operation).await;
         }

@@ -27,7 +27,7 @@ pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     let listener = listener.map_err(not_listening)?;
     let address = listener.local_addr().map_err(not_listening)?;
     let url = format!("vnc://{address}");
-    context.screen.print_value(&url, || url.clone())?;
+    context.print_value(&url, || url.clone())?;
     context.note("open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C to disconnect");
     tokio::select! {
         served = serve(context, &args.vm, listener) => served,

@@ -167,25 +167,13 @@ fn change_devices(changed: &mut SpecUpdate, args: &UpdateArgs, generation: u64) 
         }
     };
     for name in &args.remove {
-        let count = |spec: &VmSpec| {
-            [
-                spec.disks.len(),
-                spec.nics.len(),
-                spec.cdroms.len(),
-                spec.boot_order.len(),
-            ]
-        };
-        let before = count(spec);
-        spec.disks.retain(|disk| disk.name != *name);
-        spec.nics.retain(|nic| nic.name != *name);
-        spec.cdroms.retain(|cdrom| cdrom.name != *name);
-        spec.boot_order.retain(|device| device != name);
-        let lists = ["disks", "nics", "cdroms", "boot_order"].into_iter();
-        let removed = lists
-            .zip(before)
-            .zip(count(spec))
-            .filter(|((_, before), after)| before != after);
-        let removed: Vec<&str> = removed.map(|((list, _), _)| list).collect();
+        let lists = [
+            ("disks", remove_all(&mut spec.disks, |disk| disk.name == *name)),
+            ("nics", remove_all(&mut spec.nics, |nic| nic.name == *name)),
+            ("cdroms", remove_all(&mut spec.cdroms, |cdrom| cdrom.name == *name)),
+            ("boot_order", remove_all(&mut spec.boot_order, |device| device == name)),
+        ];
+        let removed: Vec<&str> = lists.iter().filter_map(|&(list, had)| had.then_some(list)).collect();
         if removed.is_empty() {
             return Err(Failure::Usage(format!(
                 "{} has no disk, network card or CD-ROM {name}",
@@ -258,9 +246,7 @@ fn change_cdroms(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Fail
 fn change_ports(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {
     let ports = &mut changed.spec.exposed_ports;
     for port in &args.unexpose {
-        let before = ports.len();
-        ports.retain(|exposed| exposed.port != u32::from(*port));
-        if ports.len() == before {
+        if !remove_all(ports, |exposed| exposed.port == u32::from(*port)) {
             let name = &changed.spec.name;
             return Err(Failure::Usage(format!("{name} does not expose port {port}")));
         }
@@ -273,6 +259,11 @@ fn change_ports(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failu
         changed.fields.push("exposed_ports".to_owned());
     }
     Ok(())
+}
+
+/// Returns whether any item matched.
+fn remove_all<T>(list: &mut Vec<T>, matches: impl Fn(&T) -> bool) -> bool {
+    list.extract_if(.., |item| matches(item)).count() > 0
 }
 
 fn free_index(prefix: &str, taken: &[String]) -> usize {
@@ -349,7 +340,7 @@ fn pending_changes(vm: &Vm) -> impl Iterator<Item = &str> {
 }
 
 fn print_updated(context: &Context, vm: &Vm) -> Result<(), Failure> {
-    if context.screen.quiet && context.screen.format == crate::args::Form::Table {
+    if context.screen.is_terse() {
         return Ok(());
     }
     context.print(vm, || format!("updated: {}", vm_line(vm)))

@@ -8,7 +8,7 @@ use plasmavmc_proto::api::{WatchVmsRequest, WatchVmsResponse};
 use crate::args::WatchArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Mapping, Node, to_node};
+use crate::fields::{Mapping, Node, fields, to_node};
 use crate::resume::{StreamControl, StreamEnd, follow_resumable};
 use crate::show::{format_timestamp, now_ms, vm_line};
 
@@ -50,27 +50,18 @@ fn show(context: &Context, response: WatchVmsResponse, names: &mut BTreeMap<Stri
     let revision = response.revision;
     for change in response.changes.into_iter().filter_map(|change| change.change) {
         let time = format_timestamp(now_ms());
-        let node = |name: &str, value: Node| {
-            Node::Mapping(Mapping::from_iter([
-                ("revision".into(), revision.into()),
-                (name.into(), value),
-            ]))
-        };
-        match change {
+        let (field, text) = match change {
             Change::Vm(vm) => {
                 names.insert(vm.id.clone(), vm.name.clone());
-                context
-                    .screen
-                    .print_streamed(|| node("vm", to_node(&vm)), || format!("{time}  {}", vm_line(&vm)))?;
+                (("vm", to_node(&vm)), vm_line(&vm))
             }
             Change::Removed(id) => {
                 let name = names.remove(&id).unwrap_or_else(|| id.clone());
-                context.screen.print_streamed(
-                    || node("removed", id.as_str().into()),
-                    || format!("{time}  {name} was deleted"),
-                )?;
+                (("removed", Node::from(id)), format!("{name} was deleted"))
             }
-        }
+        };
+        let node = || Node::Mapping(fields([("revision", revision.into()), field]));
+        context.screen.print_streamed(node, || format!("{time}  {text}"))?;
     }
     Ok(())
 }

@@ -41,21 +41,17 @@ pub fn convert_cpu(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(
         }
         _ => vm.add("cpu", "model", model),
     }
-    for (key, value) in cpu.remaining() {
-        vm.add_difference(&format!("cpu: {key}={value}"), "not supported");
-    }
+    cpu.report_remaining(vm, "cpu", "not supported");
     Ok(())
 }
 
 pub fn convert_memory(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
-    let given = config.take("memory");
-    let current = given
-        .as_ref()
-        .and_then(|setting| setting.properties("current").take("current"));
-    let memory_mb = match (&given, current.map(|text| text.parse::<u64>())) {
-        (_, Some(Ok(mb))) => mb,
-        (Some(setting), _) => return Err(setting.error("must be a number of MiB")),
-        (None, _) => 512,
+    let memory_mb: u64 = match config.take("memory") {
+        Some(setting) => {
+            let current = setting.property("current").and_then(|text| text.parse().ok());
+            current.ok_or_else(|| setting.error("must be a number of MiB"))?
+        }
+        None => 512,
     };
     vm.set("memory_mb", format_size_mb(memory_mb));
     match config.take_number("balloon", memory_mb)? {
@@ -81,9 +77,7 @@ pub fn convert_firmware(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
                 "the latest version available on the host is used",
             );
         }
-        for (key, value) in properties.remaining() {
-            vm.add_difference(&format!("machine: {key}={value}"), "not supported");
-        }
+        properties.report_remaining(vm, "machine", "not supported");
     }
     if !is_q35 {
         vm.set("machine", "pc");
@@ -92,14 +86,10 @@ pub fn convert_firmware(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     if config.take("bios").is_some_and(|bios| bios.value == "ovmf") {
         let keys = variables.and_then(|setting| setting.properties("file").take("pre-enrolled-keys"));
         let is_secure = keys.is_some_and(|keys| is_on(&keys));
-        vm.set(
-            "firmware",
-            if is_secure && is_q35 {
-                "uefi_secure_boot"
-            } else {
-                "uefi"
-            },
-        );
+        match is_secure && is_q35 {
+            true => vm.set("firmware", "uefi_secure_boot"),
+            false => vm.set("firmware", "uefi"),
+        }
         if is_secure && !is_q35 {
             vm.add_difference(
                 "efidisk0: pre-enrolled-keys=1",
@@ -122,7 +112,7 @@ pub fn convert_firmware(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
 
 /// The devices to boot from, if the file names any. Runs once all devices are known.
 pub fn convert_boot_order(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
-    let first = config.take("bootdisk").map(|setting| setting.value);
+    let first = config.take_value("bootdisk");
     let mut boot = config.take("boot").map(|setting| setting.properties("legacy"));
     let order = boot.as_mut().and_then(|boot| boot.take("order"));
     let legacy = boot.as_mut().and_then(|boot| boot.take("legacy"));
@@ -155,32 +145,22 @@ pub fn convert_boot_order(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
 
 pub fn convert_display(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     if let Some(setting) = config.take("vga") {
-        let kind = setting.properties("type").take("type").unwrap_or_default();
+        let kind = setting.property("type").unwrap_or_default();
         if kind == "none" || kind.starts_with("serial") {
             vm.set("display", "none");
         } else if kind != "std" {
-            vm.add_difference(&format!("vga: {}", setting.value), "replaced by a standard display");
+            setting.report(vm, "replaced by a standard display");
         }
     }
     for setting in config.take_numbered("serial") {
         if setting.value != "socket" || setting.key != "serial0" {
-            vm.add_difference(
-                &format!("{}: {}", setting.key, setting.value),
-                "only one serial port is supported; open it with `vm console`",
-            );
+            setting.report(vm, "only one serial port is supported; open it with `vm console`");
         }
     }
     if let Some(setting) = config.take("watchdog") {
         vm.set("watchdog", "i6300esb");
-        if setting
-            .properties("model")
-            .take("action")
-            .is_none_or(|action| action != "pause")
-        {
-            vm.add_difference(
-                &format!("watchdog: {}", setting.value),
-                "a hung guest is paused until `vm reset`",
-            );
+        if setting.properties("model").take("action").as_deref() != Some("pause") {
+            setting.report(vm, "a hung guest is paused until `vm reset`");
         }
     }
 }

@@ -4,9 +4,9 @@
 use plasmavmc_types::DiskSerial;
 
 use super::super::ConvertError;
-use super::super::environment::{ConvertedEnvironment, ConvertedVm, fields};
+use super::super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::text::{Properties, ProxmoxConfig, Setting, percent_decode};
-use crate::fields::{Mapping, Node};
+use crate::fields::{Mapping, Node, fields};
 use crate::parse::format_size_mb;
 use crate::vms::shell_quote_if_needed;
 
@@ -43,9 +43,7 @@ pub fn add(
     vm: &mut ConvertedVm,
     config: &mut ProxmoxConfig,
 ) -> Result<(), ConvertError> {
-    let controller = config
-        .take("scsihw")
-        .map_or_else(|| "lsi".to_owned(), |setting| setting.value);
+    let controller = config.take_value("scsihw").unwrap_or_else(|| "lsi".to_owned());
     for (kind, bus) in BUSES {
         for setting in config.take_numbered(kind) {
             let mut drive = setting.properties("file");
@@ -161,11 +159,7 @@ fn report_remaining(vm: &mut ConvertedVm, name: &str, drive: Properties) {
 
 /// The commands that bring the content of a disk to the cluster.
 fn import_commands(volume: &str, image: &str) -> Vec<String> {
-    // The format is explicit, because a guest could write the header of another format into a raw disk.
-    let format = ["qcow2", "vmdk"]
-        .into_iter()
-        .find(|ending| volume.ends_with(&format!(".{ending}")));
-    let format = format.unwrap_or("raw");
+    let format = super::super::volume_format(volume);
     let volume = shell_quote_if_needed(volume);
     vec![
         "To copy this disk, stop the VM, convert the disk on the Proxmox host, then import the file:".to_owned(),

@@ -12,7 +12,7 @@ pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     let is_template = config.take("template").is_some_and(|setting| setting.is_on());
     if let Some(setting) = config.take("ostype").filter(|setting| setting.value.starts_with('w')) {
         let why = "Windows guests are untested; install the virtio drivers before importing";
-        vm.add_difference(&format!("ostype: {}", setting.value), why);
+        setting.report(vm, why);
     }
     let settings = cloud_init_settings(vm, config);
     if is_template {
@@ -40,17 +40,14 @@ pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
     let mut others = config.take_numbered("ipconfig");
     // Only fixed addresses have the length of a prefix.
     others.retain(|setting| setting.value.contains('/'));
-    others.extend(
-        ["nameserver", "searchdomain"]
-            .into_iter()
-            .filter_map(|key| config.take(key)),
-    );
+    others.extend(config.take("nameserver"));
+    others.extend(config.take("searchdomain"));
     for setting in others {
-        vm.add_difference(&format!("{}: {}", setting.key, setting.value), addresses);
+        setting.report(vm, addresses);
     }
     if let Some(setting) = config.take("cicustom") {
         let why = "add the user-data to `cloud_init` as `user_data: !file NAME`";
-        vm.add_difference(&format!("cicustom: {}", setting.value), why);
+        setting.report(vm, why);
     }
     for key in ["citype", "ciupgrade"] {
         vm.omitted.extend(config.take(key).map(|setting| setting.key));
@@ -59,30 +56,19 @@ pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
 
 fn cloud_init_settings(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Mapping {
     let mut settings = Mapping::new();
-    if let Some(user) = config.take("ciuser").map(|setting| setting.value) {
-        match UserName::new(user.as_str()) {
-            Ok(_) => {
-                settings.insert("user".into(), user.into());
-            }
-            Err(invalid) => vm.add_difference(&format!("ciuser: {user}"), &invalid.to_string()),
-        }
+    if let Some(user) = config.take_value("ciuser")
+        && vm.accepts(&format!("ciuser: {user}"), UserName::new(user.as_str()))
+    {
+        settings.insert("user".into(), user.into());
     }
-    let keys = config
-        .take("sshkeys")
-        .map(|setting| percent_decode(&setting.value))
-        .unwrap_or_default();
-    let mut ssh_keys = Vec::new();
-    for key in keys.lines().map(str::trim).filter(|key| !key.is_empty()) {
-        match SshKey::new(key) {
-            Ok(_) => ssh_keys.push(key),
-            Err(invalid) => vm.add_difference("sshkeys", &invalid.to_string()),
-        }
-    }
+    let keys = percent_decode(&config.take_value("sshkeys").unwrap_or_default());
+    let mut ssh_keys: Vec<&str> = keys.lines().map(str::trim).collect();
+    ssh_keys.retain(|key| !key.is_empty() && vm.accepts("sshkeys", SshKey::new(*key)));
     if !ssh_keys.is_empty() {
         settings.insert("ssh_keys".into(), ssh_keys.into());
     }
     // The password itself must not appear anywhere.
-    if let Some(password) = config.take("cipassword").map(|setting| setting.value) {
+    if let Some(password) = config.take_value("cipassword") {
         match PasswordHash::new(password.as_str()) {
             Ok(_) => {
                 settings.insert("password_hash".into(), password.into());

@@ -61,7 +61,7 @@ pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Re
         return Err(setting.error("indicates that this is a container; only VMs are supported"));
     }
     let vmid = file.strip_suffix(".conf").and_then(|id| id.parse::<VmNumber>().ok());
-    let given = config.take("name").map(|setting| setting.value);
+    let given = config.take_value("name");
     let given = given.unwrap_or_else(|| vmid.map_or_else(|| "vm".to_owned(), |vmid| format!("vm-{vmid}")));
     let mut vm = environment.new_vm(&given, vmid.map(VmNumber::get));
     vm.comments.push(format!("From {file}."));
@@ -111,13 +111,8 @@ pub fn prepare_import(
     vm.boot_order.retain(|name| !unsupported_devices.contains(name));
     let is_device =
         |setting: &text::Setting| matches!(setting.kind(), "hostpci" | "usb" | "parallel" | "virtiofs" | "tpmstate");
-    unsupported_devices.extend(
-        config
-            .remaining()
-            .into_iter()
-            .filter(is_device)
-            .map(|setting| setting.key),
-    );
+    let devices = config.remaining().into_iter().filter(is_device);
+    unsupported_devices.extend(devices.map(|setting| setting.key));
     Ok(ProxmoxImport {
         vm,
         notes,
@@ -130,17 +125,12 @@ pub fn prepare_import(
 }
 
 fn convert_policies(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
-    let agent = config
-        .take("agent")
-        .and_then(|agent| agent.properties("enabled").take("enabled"));
+    let agent = config.take("agent").and_then(|agent| agent.property("enabled"));
     if !agent.is_some_and(|enabled| text::is_on(&enabled)) {
         vm.set("agent", "optional");
     }
     if let Some(setting) = config.take("onboot").filter(|setting| !setting.is_on()) {
-        vm.add_difference(
-            &format!("onboot: {}", setting.value),
-            "a running VM is always restarted after its host reboots",
-        );
+        setting.report(vm, "a running VM is always restarted after its host reboots");
     }
     if let Some(setting) = config.take("startup") {
         let mut startup = setting.properties("order");
@@ -148,10 +138,8 @@ fn convert_policies(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<
             let order = order.parse::<u64>();
             vm.set_start_order(order.map_err(|_| setting.error("has an invalid order; expected a number"))?);
         }
-        for (key, value) in startup.remaining() {
-            let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
-            vm.add_difference(&format!("startup: {key}={value}"), why);
-        }
+        let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
+        startup.report_remaining(vm, "startup", why);
     }
     if let Some(setting) = config.take("tags") {
         for tag in setting.value.split([';', ',', ' ']).filter(|tag| !tag.is_empty()) {
@@ -193,6 +181,6 @@ fn report_remaining(vm: &mut ConvertedVm, mut config: ProxmoxConfig) {
         }
         let reason = UNSUPPORTED_REASONS.iter().find(|(known, _)| *known == kind);
         let why = reason.map_or("not supported", |(_, why)| *why);
-        vm.add_difference(&format!("{}: {}", setting.key, setting.value), why);
+        setting.report(vm, why);
     }
 }

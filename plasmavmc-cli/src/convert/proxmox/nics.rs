@@ -90,9 +90,7 @@ fn convert_nic(
         let why = "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`";
         vm.add_difference(&format!("{name}: firewall=1"), why);
     }
-    for (key, value) in given.remaining() {
-        vm.add_difference(&format!("{name}: {key}={value}"), "not supported");
-    }
+    given.report_remaining(vm, name, "not supported");
     Ok(card)
 }
 

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use super::super::ConvertError;
+use super::super::environment::ConvertedVm;
 
 /// One line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +77,10 @@ impl ProxmoxConfig {
         Some(self.settings.remove(index))
     }
 
+    pub fn take_value(&mut self, key: &str) -> Option<String> {
+        self.take(key).map(|setting| setting.value)
+    }
+
     /// Takes `net0`, `net1` and so on, in the order of their numbers.
     pub fn take_numbered(&mut self, kind: &str) -> Vec<Setting> {
         let is_match = |setting: &Setting| setting.kind() == kind && setting.key != kind;
@@ -124,6 +129,16 @@ impl Setting {
         Properties(parts.collect())
     }
 
+    /// One part of the list, whose key may be omitted.
+    pub fn property(&self, key: &str) -> Option<String> {
+        self.properties(key).take(key)
+    }
+
+    /// Records that the VM does not get this setting.
+    pub fn report(&self, vm: &mut ConvertedVm, why: &str) {
+        vm.add_difference(&format!("{}: {}", self.key, self.value), why);
+    }
+
     pub fn error(&self, problem: impl Display) -> ConvertError {
         ConvertError {
             line: self.line,
@@ -136,6 +151,12 @@ impl Properties {
     pub fn take(&mut self, key: &str) -> Option<String> {
         let index = self.0.iter().position(|(known, _)| known == key)?;
         Some(self.0.remove(index).1)
+    }
+
+    pub fn report_remaining(self, vm: &mut ConvertedVm, setting: &str, why: &str) {
+        for (key, value) in self.0 {
+            vm.add_difference(&format!("{setting}: {key}={value}"), why);
+        }
     }
 
     /// The key-value pairs that were not consumed.
