@@ -309,7 +309,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         host.pool_places = facts
             .pools
             .iter()
-            .map(|pool| host_pool(record.name(), facts, pool))
+            .map(|pool| pool_to_api(record.name(), facts, pool))
             .collect();
         host.shared_pools = facts.shared_pools.iter().map(ToString::to_string).collect();
         host.bridges = facts.bridges.iter().map(ToString::to_string).collect();
@@ -337,7 +337,7 @@ fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::
     host
 }
 
-fn host_pool(host: &HostName, facts: &HostInfo, pool: &PoolName) -> api::Pool {
+fn pool_to_api(host: &HostName, facts: &HostInfo, pool: &PoolName) -> api::Pool {
     let usage = facts.pool_places.get(pool);
     api::Pool {
         name: pool.to_string(),

@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use plasmavmc_proto::api::operation::State;
 use plasmavmc_proto::api::{GetOperationRequest, Operation};
 
-use crate::args::{Form, WaitArgs};
+use crate::args::WaitArgs;
 use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::{Failure, subject_of};

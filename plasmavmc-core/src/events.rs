@@ -264,7 +264,7 @@ fn network_event(name: &ShortName, before: Option<&Network>, after: Option<&Netw
         (before, after) if before == after => return None,
         _ => (
             "network.changed",
-            "was updated: the change applies to each VM at its next start",
+            "was updated: VMs on this network get the change at their next start",
         ),
     };
     Some(Event::new(kind, format!("network {name} {what}")))

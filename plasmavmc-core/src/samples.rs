@@ -231,11 +231,11 @@ impl Cluster {
     }
 
     pub fn off(self, vm: u32) -> Self {
-        self.change(vm, |record| record.with_power(DesiredPower::Off).unwrap())
+        self.change(vm, |record| record.with_desired_power(DesiredPower::Off).unwrap())
     }
 
     pub fn on(self, vm: u32) -> Self {
-        self.change(vm, |record| record.with_power(DesiredPower::On).unwrap())
+        self.change(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
     }
 
     pub fn deleted(mut self, vm: u32) -> Self {

@@ -177,7 +177,7 @@ pub fn read_all() -> io::Result<Vec<RecordFile>> {
             let record = read(&name);
             found.push(RecordFile { name, record });
         } else {
-            remove_named(&name)?;
+            remove_by_file_name(&name)?;
         }
     }
     found.sort_by(|a, b| a.name.cmp(&b.name));
@@ -185,7 +185,7 @@ pub fn read_all() -> io::Result<Vec<RecordFile>> {
 }
 
 /// Deletes a record by the file name that [`read_all`] returned.
-pub fn remove_named(name: &str) -> io::Result<()> {
+pub fn remove_by_file_name(name: &str) -> io::Result<()> {
     remove_if_exists(&format!("{RECORDS}/{name}"))
 }
 

@@ -131,7 +131,7 @@ impl Engine {
     }
 
     /// Waits for all tasks, after the server was told to stop.
-    pub async fn stopped(&self) {
+    pub async fn wait_for_tasks(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }

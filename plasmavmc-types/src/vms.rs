@@ -170,7 +170,7 @@ impl VmRecord {
         self.0.temporary
     }
 
-    pub fn with_power(&self, power: DesiredPower) -> Result<Self, ValidationError> {
+    pub fn with_desired_power(&self, power: DesiredPower) -> Result<Self, ValidationError> {
         self.next_generation(|fields| fields.power = power)
     }
 
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn every_change_is_a_new_generation() {
-        let off = record().with_power(DesiredPower::Off).unwrap();
+        let off = record().with_desired_power(DesiredPower::Off).unwrap();
         let bigger = off.with_spec(spec().edit(|f| f.memory_mb = 128).unwrap()).unwrap();
         assert_eq!(bigger.generation(), Generation::from_raw(3));
         assert_eq!((bigger.power(), bigger.spec().memory_mb), (DesiredPower::Off, 128));
@@ -279,7 +279,7 @@ mod tests {
         let tombstone = record().delete().unwrap();
         assert!(tombstone.is_deleted());
         assert_eq!(tombstone.power(), DesiredPower::Off);
-        assert!(tombstone.with_power(DesiredPower::On).is_err());
+        assert!(tombstone.with_desired_power(DesiredPower::On).is_err());
         assert!(tombstone.delete().is_err());
         let json = serde_json::to_string(&tombstone).unwrap();
         assert_eq!(serde_json::from_str::<VmRecord>(&json).unwrap(), tombstone);
@@ -341,7 +341,7 @@ mod tests {
             ..record().into()
         })
         .unwrap();
-        let after = before.with_power(DesiredPower::Off).unwrap();
+        let after = before.with_desired_power(DesiredPower::Off).unwrap();
         let expected = VmRecordFields {
             power: DesiredPower::Off,
             generation: Generation::from_raw(2),

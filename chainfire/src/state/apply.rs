@@ -14,9 +14,8 @@ use super::boundary::{ClusterMeta, EntryBoundary};
 use super::row::Row;
 use super::window::HistoryWindow;
 use crate::kv::{Key, KvError, Op, OpResult, Revision, Txn, TxnResult, prefix_end};
-use crate::proto;
 use crate::types::{CommandResult, LogId, StoredMembership};
-use crate::wire;
+use crate::{proto, wire};
 
 /// How many allocated member ids are remembered for retried requests.
 const MAX_ALLOCATED_IDS: usize = 64;
@@ -86,7 +85,7 @@ pub fn apply_commands(
                 Err(error) => unknown(error.to_string()),
             },
             Some(Command::AllotMember(allot)) => allocate_member_id(&mut tip, allot.request_id),
-            Some(Command::SetLevel(set)) => set_level(&mut tip, set.level),
+            Some(Command::SetLevel(set)) => set_feature_level(&mut tip, set.level),
             Some(Command::Found(found)) => init_cluster(&mut tip, found),
             None => unknown("unknown command type".to_owned()),
         });
@@ -290,7 +289,7 @@ fn allocate_member_id(tip: &mut EntryBoundary, request_id: String) -> CommandRes
     CommandResult::MemberId(id)
 }
 
-fn set_level(tip: &mut EntryBoundary, level: u32) -> CommandResult {
+fn set_feature_level(tip: &mut EntryBoundary, level: u32) -> CommandResult {
     let current = tip.settings.feature_level;
     if level < current {
         return CommandResult::Refused(format!("the feature level is {current} and cannot be lowered"));

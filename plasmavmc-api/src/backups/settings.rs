@@ -154,7 +154,7 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
                 ),
                 None => (old.power(), "has no disks"),
             };
-            let record = new_record(view, *vm, spec, Some(old.number()))?.with_power(power)?;
+            let record = new_record(view, *vm, spec, Some(old.number()))?.with_desired_power(power)?;
             (write.create_vm(record), format!("VM {}, which {what}", old.spec().name))
         }
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),

@@ -10,13 +10,12 @@ use super::forward;
 use crate::Member;
 use crate::backend::Backend;
 use crate::error::ApiError;
-use crate::vms::vm_record;
 
 pub fn find_source(backend: &Backend, request: &CreateImageRequest) -> Result<SourceDisk, ApiError> {
     backend.read(|view| {
         let vm = backend.find_vm(view, &request.vm)?;
         let requested = request.generation;
-        let current = vm_record(view, vm).map_or(0, |record| record.generation().get());
+        let current = view.vm_record(vm).map_or(0, |record| record.generation().get());
         if requested != 0 && requested != current {
             return Err(Rejection::stale_generation(requested, current).into());
         }

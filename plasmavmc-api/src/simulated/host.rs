@@ -212,7 +212,7 @@ impl Host {
         };
         let mut write = end(guarded, order, ending.clone(), "as it was asked");
         if is_stop && ending == OperationState::Done && record.value.power() == DesiredPower::On {
-            let off = record.value.with_power(DesiredPower::Off).unwrap();
+            let off = record.value.with_desired_power(DesiredPower::Off).unwrap();
             write = write.expect(Key::VmRecord(id), record.revision).put(off.clone());
         }
         let runs = match &next {

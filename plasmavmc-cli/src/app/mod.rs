@@ -16,7 +16,7 @@ use compose::{ComposeFile, PublishedPort, exposed_ports};
 use declare::{LABEL, apply_options, environment_file, environment_name, new_vm};
 use files::{AppFile, add_referenced};
 use plasmavmc_proto::api::{
-    CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, ListImagesRequest, PullImageRequest, Vm,
+    CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, PullImageRequest, Vm,
 };
 use plasmavmc_types::VmName;
 use tonic::Code;

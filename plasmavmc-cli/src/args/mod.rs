@@ -42,7 +42,7 @@ pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
 pub use guests::GuestCommand;
 pub use images::{ImageArgs, ImageCommand, ImportArgs};
 pub use patch::{PatchArgs, RebootWhen};
-pub use spec::{BoardArgs, CreateArgs, GuestArgs, PolicyArgs};
+pub use spec::{BoardArgs, CreateArgs, GuestArgs, VmPolicyArgs};
 pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
 pub use vms::{
     CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, Milestone, PowerArgs, ProxyArgs, QuickArgs,

@@ -116,7 +116,7 @@ pub struct CreateArgs {
     #[command(flatten)]
     pub board: BoardArgs,
     #[command(flatten)]
-    pub policy: PolicyArgs,
+    pub policy: VmPolicyArgs,
 }
 
 #[derive(Debug, Default, PartialEq, Args)]
@@ -176,7 +176,7 @@ pub struct BoardArgs {
 
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 #[command(next_help_heading = "Policies")]
-pub struct PolicyArgs {
+pub struct VmPolicyArgs {
     /// Whether stop and reboot require the guest agent (default for new VMs: required)
     #[arg(long, value_enum)]
     pub agent: Option<AgentWord>,

@@ -8,7 +8,7 @@ use plasmavmc_proto::api::{ExposedPort, Nic};
 
 use super::cluster::parse_host;
 use super::spec::parse_file_of_host;
-use super::{BoardArgs, CreateArgs, PolicyArgs};
+use super::{BoardArgs, CreateArgs, VmPolicyArgs};
 use crate::parse::{
     DiskArg, RebootCheck, integer_parser, parse_allowed_ports, parse_bandwidth_mb, parse_check, parse_disk,
     parse_duration, parse_exposed_port, parse_image, parse_label, parse_label_change, parse_nic, parse_port,
@@ -417,7 +417,7 @@ pub struct UpdateArgs {
     #[arg(long, conflicts_with_all = ["file", "deletion_protection"])]
     pub no_deletion_protection: bool,
     /// Complete VM spec in JSON or YAML, or - for standard input
-    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["sets", "vcpus", "memory", "disks", "nics", "remove", "labels", "iso", "eject", "size", "cdroms", "BoardArgs", "PolicyArgs"])]
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["sets", "vcpus", "memory", "disks", "nics", "remove", "labels", "iso", "eject", "size", "cdroms", "BoardArgs", "VmPolicyArgs"])]
     pub file: Option<PathBuf>,
     /// Proceed only if the VM is still at this generation
     #[arg(long, value_name = "N")]
@@ -428,7 +428,7 @@ pub struct UpdateArgs {
     #[command(flatten)]
     pub board: BoardArgs,
     #[command(flatten)]
-    pub policy: PolicyArgs,
+    pub policy: VmPolicyArgs,
 }
 
 #[derive(Debug, Args)]

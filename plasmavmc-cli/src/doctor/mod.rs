@@ -157,7 +157,7 @@ mod tests {
             CheckStatus::Warning,
             CheckStatus::Bad,
         ];
-        let words = verdicts.map(|verdict| status_label(verdict).0);
+        let words = verdicts.map(|verdict| status_label(verdict).text);
         assert_eq!(serde_json::json!(verdicts), serde_json::json!(words));
     }
 

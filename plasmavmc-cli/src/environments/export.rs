@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{
-    BackingImage, Image, ListImagesRequest, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
+    BackingImage, Image, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
 };
 use plasmavmc_types::ImageDigest;
 
@@ -44,7 +44,7 @@ pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure
     {
         file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
     }
-    match requested.first_missing() {
+    match requested.first_unmatched_name() {
         Some(missing) => Err(Failure::Usage(format!("{missing} not found"))),
         None => print(&file.into_yaml()),
     }
@@ -79,7 +79,7 @@ impl ExportFilter {
         left.len() < before
     }
 
-    fn first_missing(self) -> Option<String> {
+    fn first_unmatched_name(self) -> Option<String> {
         let (kind, name) = self.0?.into_iter().next()?;
         Some(format!("{kind} {name}"))
     }
@@ -455,7 +455,7 @@ images:
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let mut requested = ExportFilter::read(&words("vm web network lan")).unwrap();
         assert!(requested.take_match("vm", "web") && !requested.take_match("vm", "db"));
-        assert_eq!(requested.first_missing().as_deref(), Some("network lan"));
+        assert_eq!(requested.first_unmatched_name().as_deref(), Some("network lan"));
         for wrong in ["web", "vm", "host h1", "vm web lan"] {
             assert!(ExportFilter::read(&words(wrong)).is_err(), "{wrong}");
         }

@@ -12,7 +12,6 @@ use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse, Op
 use serde::Serialize;
 
 use super::plan::title;
-use crate::args::Form;
 use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;

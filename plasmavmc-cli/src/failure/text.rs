@@ -9,7 +9,6 @@ use tonic::Code;
 
 use super::{ErrorResponse, ExitKind, FailedAttempt, Failure, FailureCause, remedies};
 use crate::loopback::is_loopback;
-use crate::show::millis;
 
 pub const LOGIN_HINT: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
      NAME --role ROLE. On a cluster host, root does not need to log in";
@@ -264,7 +263,7 @@ pub(super) fn differences(count: usize) -> String {
 /// Milliseconds below a second, whole seconds above.
 pub(super) fn format_rounded(duration: Duration) -> String {
     let rounded = if duration < Duration::from_secs(1) {
-        Duration::from_millis(millis(duration))
+        Duration::from_millis(duration.subsec_millis().into())
     } else {
         Duration::from_secs(duration.as_secs())
     };

@@ -86,5 +86,9 @@ pub fn fields<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> Mapping
     entries.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 #[cfg(test)]
 mod tests;

@@ -7,8 +7,7 @@ use prost_reflect::{
     Value,
 };
 
-use super::{ApiMessage, Node, descriptor, short_name};
-use crate::show::hex;
+use super::{ApiMessage, Node, descriptor, hex, short_name};
 
 /// A message, with every field.
 pub fn to_node<M: ApiMessage>(message: &M) -> Node {

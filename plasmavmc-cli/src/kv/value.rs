@@ -1,7 +1,6 @@
 //! Formats values of the store, which are JSON.
 
-use crate::fields::Node;
-use crate::show::hex;
+use crate::fields::{Node, hex};
 
 /// A value as a tree, or as text or hexadecimal if it is not JSON.
 pub fn display_value(key: &[u8], value: &[u8]) -> Node {

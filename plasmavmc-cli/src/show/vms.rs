@@ -8,7 +8,7 @@ use super::detail::{DetailView, format_inline};
 use super::operations::operations_table;
 use super::table::{Cell, CellStyle, Table, printable};
 use super::usage::usage_lines;
-use super::{age, format_duration_ms, format_timestamp};
+use super::{age, format_duration_ms};
 use crate::fields::{Node, to_node, without_defaults};
 use crate::parse::format_size_mb;
 

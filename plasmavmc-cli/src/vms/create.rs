@@ -14,7 +14,7 @@ use super::inspect::fetch_vm;
 use super::milestone::wait_for_milestone;
 use super::ssh::shell_quote;
 use super::{exposed_ports, guest};
-use crate::args::{BoardArgs, CreateArgs, Form, GuestArgs, Milestone, PolicyArgs};
+use crate::args::{BoardArgs, CreateArgs, Form, GuestArgs, Milestone, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::{DiskArg, with_flag_names};
@@ -340,7 +340,7 @@ pub(super) fn set_hardware(request: &mut CreateVmRequest, args: BoardArgs) {
     set(&mut request.display, args.display.map(i32::from));
 }
 
-pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
+pub(super) fn set_policy(request: &mut CreateVmRequest, args: VmPolicyArgs) {
     set(&mut request.agent, args.agent.map(i32::from));
     set(&mut request.ha, args.ha.map(i32::from));
     set(&mut request.replicas, args.replicas);

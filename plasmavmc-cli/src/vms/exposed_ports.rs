@@ -3,7 +3,6 @@
 use plasmavmc_proto::api::host::State;
 use plasmavmc_proto::api::{Host, ListHostsRequest, Vm, VmSpec};
 
-use crate::args::Form;
 use crate::context::Context;
 use crate::loopback::is_loopback;
 

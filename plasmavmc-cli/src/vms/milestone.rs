@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{AgentPolicy, CheckGuestRequest, GuestPart, Vm, guest_part, nic};
+use plasmavmc_proto::api::{AgentPolicy, CheckGuestRequest, Vm, nic};
 use tokio::time::{sleep, timeout};
 
 use super::inspect::fetch_vm;

@@ -17,7 +17,7 @@ use super::exposed_ports;
 use super::file::merge_file;
 use super::inspect::fetch_vm;
 use super::set::{SpecUpdate, set_all};
-use crate::args::{BoardArgs, PolicyArgs, UpdateArgs};
+use crate::args::{BoardArgs, UpdateArgs, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::images;
@@ -50,7 +50,7 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
         !args.labels.is_empty() || !args.disks.is_empty() || !args.nics.is_empty() || !args.remove.is_empty();
     let has_others = has_others || args.iso.is_some() || !args.eject.is_empty() || !args.cdroms.is_empty();
     let has_others = has_others || !args.expose.is_empty() || !args.unexpose.is_empty();
-    let has_others = has_others || args.board != BoardArgs::default() || args.policy != PolicyArgs::default();
+    let has_others = has_others || args.board != BoardArgs::default() || args.policy != VmPolicyArgs::default();
     if changes.is_empty() && !has_others {
         return Err(Failure::Usage(format!(
             "nothing to change in {}; specify an option such as --memory 8G: see 'plasmavmc vm update --help'",

@@ -8,7 +8,7 @@ use plasmavmc_proto::api::{WatchVmsRequest, WatchVmsResponse};
 use crate::args::WatchArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Mapping, Node, fields, to_node};
+use crate::fields::{Node, fields, to_node};
 use crate::resume::{StreamControl, StreamEnd, follow_resumable};
 use crate::show::{format_timestamp, now_ms, vm_line};
 

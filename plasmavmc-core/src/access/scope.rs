@@ -15,7 +15,7 @@ use plasmavmc_types::{
 
 use crate::code::Code;
 use crate::snapshots;
-use crate::stored::{Entry, Key, User, UserScope};
+use crate::stored::{Entry, User, UserScope};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};

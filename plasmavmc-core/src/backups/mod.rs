@@ -13,7 +13,7 @@ use plasmavmc_types::{
 
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::snapshots::{self, VmDisks};
-use crate::stored::{Entry, Key};
+use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 

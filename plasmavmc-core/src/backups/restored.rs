@@ -314,7 +314,7 @@ impl Predecessor {
                 write = write.put_over(stored.revision, Entry::BackupPlan(name.clone(), plan));
             }
         }
-        for (name, stored) in &view.environments {
+        for stored in view.environments.values() {
             let environment = stored.value.with_vm_ids(renew);
             if environment != stored.value {
                 write = write.put_over(stored.revision, environment);

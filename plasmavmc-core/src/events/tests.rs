@@ -29,7 +29,7 @@ fn a_vm_is_created_changed_and_removed() {
         Some(("vm.created", "VM vm1 was created: 1 vCPUs, 1024 MB")),
     );
     assert_eq!(event.unwrap().vm, Some(id));
-    let off = record.with_power(DesiredPower::Off).unwrap();
+    let off = record.with_desired_power(DesiredPower::Off).unwrap();
     of_record(
         Some(&record),
         Some(&off),

@@ -48,7 +48,7 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     let Some(record) = vm.record.as_ref().filter(should_run) else {
         return Ok(change);
     };
-    let off = record.value.with_power(DesiredPower::Off);
+    let off = record.value.with_desired_power(DesiredPower::Off);
     let off = off.map_err(|invalid| rejection(Code::Internal, "VM_RECORD", invalid.to_string()))?;
     Ok(change
         .expect(Key::VmRecord(off.id()), record.revision)

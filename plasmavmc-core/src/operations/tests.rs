@@ -181,7 +181,10 @@ fn temporary_images_go_with_their_workflow() {
     ] {
         view.put(Image { name, ..image() }.into(), 1);
     }
-    assert_eq!(workflow::sweep(&view, NOW_MS).deletes, [Key::Image(abandoned)]);
+    assert_eq!(
+        workflow::remove_unused_images(&view, NOW_MS).deletes,
+        [Key::Image(abandoned)]
+    );
     assert_eq!(
         finish(&view, &view.operations[&operation_id(1)], &Err(cancelled()), NOW_MS).deletes,
         [Key::Image(needed)]

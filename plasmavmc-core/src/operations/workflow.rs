@@ -284,7 +284,7 @@ pub(super) fn close(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) ->
 }
 
 /// Removes temporary images that no workflow needs, and cancels the operations that still make such images.
-pub(crate) fn sweep(view: &ClusterView, now_ms: u64) -> Transaction {
+pub(crate) fn remove_unused_images(view: &ClusterView, now_ms: u64) -> Transaction {
     let is_abandoned = |id| open_items(view).all(|(_, item)| item.id != id);
     let copying = view.operations.values().filter(|stored| {
         let copy = &stored.value;

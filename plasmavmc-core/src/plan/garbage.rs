@@ -24,7 +24,7 @@ type GcCandidate = (u64, Key, u64);
 
 impl ControlPlanner<'_> {
     pub(super) fn collect_garbage(&mut self) {
-        let swept = workflow::sweep(self.view, self.now_ms);
+        let swept = workflow::remove_unused_images(self.view, self.now_ms);
         let is_touched = |key: &Key| {
             self.actions
                 .iter()

@@ -8,7 +8,7 @@
 use plasmavmc_types::{VmId, VmRecord};
 
 use super::ControlPlanner;
-use crate::view::{ClusterView, VmView};
+use crate::view::VmView;
 use crate::vms::visible::is_unconfirmed;
 
 impl ControlPlanner<'_> {

@@ -174,7 +174,7 @@ fn claim(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
         change = placed.put_status(change, marked);
     }
     if kind == (OperationKind::Stop { force: true }) {
-        change = placed.with_power(change, DesiredPower::Off);
+        change = placed.with_desired_power(change, DesiredPower::Off);
     }
     Some(placed.write(WriteKind::ClaimCommand(id), change))
 }
@@ -277,7 +277,7 @@ fn stop(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleComman
         };
     }
     let change = placed.advance(operation, OperationState::Running, "the guest is powering off");
-    let passed = placed.with_power(change, DesiredPower::Off);
+    let passed = placed.with_desired_power(change, DesiredPower::Off);
     LifecycleCommand::Stop {
         agent_check: AgentCheck::Pending,
         passed: Some(Box::new(passed)),
@@ -306,7 +306,7 @@ fn stop_to_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
 fn finish(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> HostAction {
     let mut change = placed.advance(operation, OperationState::Done, step);
     if matches!(operation.value.action(), Some(OperationKind::Stop { .. })) {
-        change = placed.with_power(change, DesiredPower::Off);
+        change = placed.with_desired_power(change, DesiredPower::Off);
     }
     // A VM that a client has paused must not resume by itself.
     let is_pause = operation.value.action() == Some(OperationKind::Pause);
@@ -322,7 +322,7 @@ fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationEr
     let mut change = placed.advance(operation, state, "failed");
     let is_stop = operation.value.action() == Some(OperationKind::Stop { force: false });
     if is_stop && placed.live_machine().is_some() {
-        change = placed.with_power(change, DesiredPower::On);
+        change = placed.with_desired_power(change, DesiredPower::On);
     }
     // A guest that was asked to power off may still do so, and must then be started again. The other conditions stay,
     // to record that.
@@ -359,7 +359,7 @@ fn restore_desired_power(placed: &PlacedVm<'_>) -> Option<HostAction> {
     if !runs || !is_left {
         return None;
     }
-    let change = placed.with_power(placed.transaction(), DesiredPower::On);
+    let change = placed.with_desired_power(placed.transaction(), DesiredPower::On);
     Some(placed.write(WriteKind::RestoreDesiredPower, change))
 }
 

@@ -198,12 +198,12 @@ impl<'a> PlacedVm<'a> {
     }
 
     /// Adds a change of the desired power state to a transaction, if it is a change.
-    pub fn with_power(&self, change: Transaction, power: DesiredPower) -> Transaction {
+    pub fn with_desired_power(&self, change: Transaction, power: DesiredPower) -> Transaction {
         let record = &self.record.value;
         if record.power() == power || record.is_deleted() {
             return change;
         }
-        match record.with_power(power) {
+        match record.with_desired_power(power) {
             Ok(next) => change.put_over(self.record.revision, next),
             // Fails only if the generations are used up.
             Err(_) => change,

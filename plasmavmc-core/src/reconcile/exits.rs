@@ -30,7 +30,7 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     }
     // The guest has powered off, so the desired power becomes off, whoever requested it.
     let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, Some(exit)))?;
-    let change = placed.with_power(placed.transaction(), DesiredPower::Off);
+    let change = placed.with_desired_power(placed.transaction(), DesiredPower::Off);
     let change = finish_start_operations(
         placed,
         change,

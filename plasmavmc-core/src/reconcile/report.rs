@@ -9,7 +9,7 @@ use super::commands::GUEST_SHUTDOWN_GRACE_MS;
 use super::context::{PlacedVm, is_exit_recorded};
 use super::input::{LaunchFailureKind, MachineActivity, MachinePhase, ObservedMachine};
 use super::start::retry_soon;
-use super::{HostAction, WriteKind, devices, disk_space, exits, migrate};
+use super::{HostAction, devices, disk_space, exits, migrate};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;

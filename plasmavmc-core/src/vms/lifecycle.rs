@@ -313,12 +313,12 @@ fn next_record(
         OperationKind::Delete => record.delete(),
         // Even if the desired power is already on: a failed VM is retried only with a new generation.
         OperationKind::Start if verdict == AdmissionVerdict::Allowed || record.power() == DesiredPower::Off => {
-            record.with_power(DesiredPower::On)
+            record.with_desired_power(DesiredPower::On)
         }
         OperationKind::Stop { .. }
             if matches!(verdict, AdmissionVerdict::AlreadyDone(_)) && record.power() == DesiredPower::On =>
         {
-            record.with_power(DesiredPower::Off)
+            record.with_desired_power(DesiredPower::Off)
         }
         _ => return Ok(None),
     };

@@ -6,8 +6,7 @@
 //! Must never: show a VM as running without a recent report.
 
 use plasmavmc_types::{
-    AgentHealth, DesiredPower, HostId, HostMode, ObservedState, Operation, OperationKind, SessionState, VmId, VmName,
-    VmState,
+    AgentHealth, HostId, HostMode, ObservedState, Operation, OperationKind, SessionState, VmId, VmName, VmState,
 };
 
 use crate::terms;

@@ -81,7 +81,7 @@ impl DiskManager {
                 let disks = self.clone();
                 swept = Some(Instant::now());
                 tasks.spawn(task::boxed(async move {
-                    disks.sweep().await;
+                    disks.remove_stale_files().await;
                     None
                 }));
             }

@@ -228,7 +228,7 @@ impl DiskManager {
     }
 
     /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
-    pub async fn sweep(&self) {
+    pub async fn remove_stale_files(&self) {
         for (_, place) in self.context.pools().locations() {
             let swept = async {
                 self.context.storage.space(&place).await.map_err(StorageError::from)?;

@@ -81,7 +81,7 @@ impl DiskJob {
     /// Does the work, and then removes the files that it has staged and not used.
     pub async fn run(&self, work: impl Future<Output = Result<String, ApiError>> + Send) -> Result<(), ApiError> {
         let outcome = self.running.run(work.err_into()).await;
-        self.disks.sweep().await;
+        self.disks.remove_stale_files().await;
         Ok(outcome.map(drop)?)
     }
 }

@@ -165,7 +165,7 @@ impl Pools {
 
     /// Removes everything that a deleted VM left in any pool: partial disks from crashes, and volumes that it had
     /// earlier.
-    pub fn sweep(&self, vm: VmId) {
+    pub fn remove_vm_files(&self, vm: VmId) {
         for (name, pool) in &self.pools {
             if let Err(error) = remove_all(&pool.directory, vm) {
                 tracing::debug!(pool = %name, %vm, %error, "skipping the pool in the cleanup of a deleted VM");

@@ -448,7 +448,7 @@ impl PrimaryReplicator {
     }
 
     pub async fn execute(&mut self, replica_set: &ReplicaSet<'_>, action: &PrimaryAction) -> Result<(), KeeperError> {
-        let _delays_pause = self.machine.delay_pause().await;
+        let _delays_pause = self.machine.inhibit_user_pause().await;
         let done = match *action {
             PrimaryAction::Kill => return Ok(self.machine.kill().await?),
             PrimaryAction::Attach(host) => self.attach(replica_set, host).await,

@@ -23,9 +23,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use super::MAX_CHILDREN;
 use super::child::{Child, ChildState};
-use super::freezing;
+use super::{MAX_CHILDREN, freezing};
 use crate::identity::CommandLineMatch;
 use crate::journal::log;
 use crate::records::{self, ChildRecord, RecordFile};
@@ -67,7 +66,7 @@ pub fn adopt(boot_id: &str) -> io::Result<AdoptedChildren> {
             )),
             Err(reason) => {
                 log(&format!("discarding record {name}: {reason}"));
-                records::remove_named(&name)?;
+                records::remove_by_file_name(&name)?;
                 let record = name;
                 adopted.stale.push(StaleRecord { record, key, reason });
             }

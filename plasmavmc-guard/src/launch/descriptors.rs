@@ -30,7 +30,7 @@ pub fn renumber(passed: Vec<OwnedFd>, numbers: &[i32]) -> io::Result<Vec<OwnedFd
     for (descriptor, number) in moved.iter().zip(numbers) {
         let copy = fcntl_dupfd_cloexec(descriptor, *number)?;
         if copy.as_raw_fd() != *number {
-            let problem = format!("descriptor {number} is in use");
+            let problem = format!("cannot pass file descriptor {number}: the number is already in use");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
         }
         fcntl_setfd(&copy, FdFlags::empty())?;

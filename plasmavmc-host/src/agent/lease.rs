@@ -118,7 +118,7 @@ impl GuardLink {
             return lost;
         }
         match client.status().await {
-            Ok(status) => self.record_realtime_status(&status),
+            Ok(status) => self.report_guard_priority(&status),
             Err(error) => return GuardDisconnect::Call(error),
         }
         let held = match client.list().await {
@@ -171,7 +171,7 @@ impl GuardLink {
             .map_err(|_| GuardDisconnect::Stopping)
     }
 
-    fn record_realtime_status(&self, status: &GuardStatus) {
+    fn report_guard_priority(&self, status: &GuardStatus) {
         let obstacles: Vec<&str> = [&status.memory_not_locked, &status.not_realtime]
             .into_iter()
             .filter_map(|obstacle| obstacle.as_deref())

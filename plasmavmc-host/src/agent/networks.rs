@@ -474,7 +474,7 @@ impl AddressCache {
         let found = known
             .filter(|known| found.is_empty() || found.contains(known))
             .or(found.first().copied());
-        self.0.insert(address, (found, Instant::now()));
+        self.0.insert(address.clone(), (found, Instant::now()));
         found
     }
 }

@@ -490,7 +490,7 @@ impl Provisioner {
 
 fn remove_from_pools(pools: &Pools, id: VmId, delete_disks: bool) {
     if delete_disks {
-        pools.sweep(id);
+        pools.remove_vm_files(id);
     }
     for (_, pool) in pools.shared() {
         if let Err(error) = claims::remove_all(pool, id) {

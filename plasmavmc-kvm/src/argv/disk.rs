@@ -113,7 +113,7 @@ fn top_node_object(disk: &Disk, below: &str) -> QemuObject {
 }
 
 /// The options of the top node, for `blockdev-reopen`.
-pub(crate) fn top_options(disk: &Disk, below: &str) -> Value {
+pub(crate) fn top_node_options(disk: &Disk, below: &str) -> Value {
     top_node_object(disk, below).into_value()
 }
 

@@ -36,7 +36,7 @@ use option::ArgvBuilder;
 pub use crate::accel::Accelerator;
 pub use board::{cpu_model, parse_vm_id};
 pub use disk::{drive_node, is_replicable};
-pub(crate) use disk::{layer_nodes, merge_target_options, top_options};
+pub(crate) use disk::{layer_nodes, merge_target_options, top_node_options};
 pub(crate) use hotplug::image_nodes;
 pub use hotplug::{DiskPlug, NicPlug, medium_nodes, plug_disk, plug_nic, tap_count};
 pub(crate) use names::{digest, layer_node, layer_prefix, node_key};

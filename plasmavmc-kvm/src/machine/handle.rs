@@ -154,7 +154,7 @@ impl Machine {
 
     /// Keeps a user's pause from beginning until the result is dropped. For those who stop and resume the guest over
     /// another monitor.
-    pub async fn delay_pause(&self) -> OwnedMutexGuard<()> {
+    pub async fn inhibit_user_pause(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.channels.pause_lock).lock_owned().await
     }
 

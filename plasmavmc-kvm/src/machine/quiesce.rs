@@ -88,7 +88,7 @@ impl Machine {
     /// Stops the guest of a VM with replicas, and flushes all its disks. If this server dies now, the next one finds the
     /// same mark as after a change of replicas. `None`: such a change is under way, or a write has failed.
     pub async fn halt(&self, qmp: &Qmp) -> Result<Option<HaltedGuest>, MachineError> {
-        let pausing = self.delay_pause().await;
+        let pausing = self.inhibit_user_pause().await;
         let before = query_status(qmp, timeouts::COMMAND).await?;
         let paused_by_us = before == QemuRunState::Running;
         if self.has_marker(file::HALTED) || !paused_by_us && before != QemuRunState::Paused {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::graph::BlockGraph;
 use super::replica::{ReplicaName, failing_node, hold_node, is_replica, placeholder_node, quorum_node, quorum_options};
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal, key};
-use crate::argv::{disk_node, top_options};
+use crate::argv::{disk_node, top_node_options};
 use crate::file;
 use crate::qmp::QmpError;
 
@@ -246,7 +246,7 @@ fn plan_disk(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[Strin
 }
 
 fn set_top_child(disk: &Disk, node: &str) -> (&'static str, Value) {
-    ("blockdev-reopen", json!({ "options": [top_options(disk, node)] }))
+    ("blockdev-reopen", json!({ "options": [top_node_options(disk, node)] }))
 }
 
 fn remove(node: &str) -> (&'static str, Value) {

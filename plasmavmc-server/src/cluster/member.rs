@@ -332,7 +332,7 @@ impl RunningMember {
             wait_for_component("port forwarding", port_forwarding).await;
         }
         wait_for_component("the key rotation task", self.key_rotation).await;
-        wait_for_component("the operation engine", self.member.backend.engine.stopped()).await;
+        wait_for_component("the operation engine", self.member.backend.engine.wait_for_tasks()).await;
         wait_for_component("the controller", self.controller.join()).await;
         if let Some(agent) = self.agent {
             wait_for_component("the host agent", agent.stop()).await;

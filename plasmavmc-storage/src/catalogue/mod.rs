@@ -19,7 +19,7 @@ const MAX_NAME_BYTES: usize = 64;
 
 /// An image that a publisher offers.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "struct CatalogueEntry")]
+#[serde(deny_unknown_fields)]
 pub struct CatalogueImage {
     pub name: ImageName,
     /// For people: `Debian 13 (trixie)`.

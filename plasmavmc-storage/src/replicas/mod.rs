@@ -103,7 +103,7 @@ fn rename_aside(path: &Path) -> io::Result<PathBuf> {
         }
     }
     Err(io::Error::other(format!(
-        "{MAX_ASIDE} files have already been moved aside"
+        "cannot keep more than {MAX_ASIDE} diverged replicas of this disk: delete old ones from the pool"
     )))
 }
 

@@ -19,7 +19,7 @@ pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
         vm.set("powered_off", true);
         vm.add_difference(
             "template: 1",
-            "the VM stays stopped; create new VMs from its disk image, or use `vm clone`",
+            "the template becomes a stopped VM; create new VMs from its disk image, or use `vm clone`",
         );
         vm.set("cloud_init", settings);
     } else {

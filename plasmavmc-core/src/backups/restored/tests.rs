@@ -57,7 +57,7 @@ fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
     let mut view = Cluster::of_hosts(2).view;
     let spec = restored(RestoreMode::Copy);
     let record = VmRecord::create(vm_id(9), choose_number(&view, None).unwrap(), spec.clone()).unwrap();
-    let record = record.with_power(plasmavmc_types::DesiredPower::Off).unwrap();
+    let record = record.with_desired_power(plasmavmc_types::DesiredPower::Off).unwrap();
     check_no_conflicts(&view, vm_id(9), &spec).unwrap();
     let write = create(&view, record, (host_id(2), operation_id(1)), None).unwrap();
     assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900));

@@ -50,7 +50,7 @@ pub(super) async fn stop(place: &Place, vm: VmId) {
 
 async fn start(place: &Place, vm: VmId) {
     place
-        .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
+        .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
         .await;
 }
 

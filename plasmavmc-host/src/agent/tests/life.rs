@@ -51,7 +51,7 @@ fn a_vm_is_created_paused_resumed_and_stopped_by_force() {
         assert!(test_kill_process(pid_of(&running)).is_err(), "its process is left");
 
         place
-            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
+            .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
             .await;
         place.until_running(vm).await;
         place.want(vm, |record| record.delete().unwrap()).await;
@@ -198,7 +198,7 @@ fn volumes_that_are_missing_are_made_and_kept() {
         place.until_ended(stop, SOON).await;
         std::fs::write(file("vm-data"), vec![7; 8 << 20]).unwrap();
         place
-            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
+            .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
             .await;
         place.until_running(vm).await;
         assert_eq!(std::fs::read(file("vm-data")).unwrap()[0], 7, "a disk was made anew");

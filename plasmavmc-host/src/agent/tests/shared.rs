@@ -95,7 +95,7 @@ fn a_leased_vm_is_claimed_beside_its_disks_and_waits_below_a_higher_claim() {
         place.until_ended(stop, SOON).await;
         std::fs::write(claims.join("2"), "").unwrap();
         place
-            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
+            .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
             .await;
         let waits = |view: &plasmavmc_core::view::ClusterView| {
             let status = &view.vms.get(&vm)?.status.as_ref()?.value;

@@ -40,7 +40,7 @@ fn a_tpm_outlives_the_server_and_ends_with_its_qemu() {
         stop(&place, vm).await;
         until_without_tpm(&place).await;
         place
-            .want(vm, |record| record.with_power(DesiredPower::On).unwrap())
+            .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
             .await;
         place.until_running(vm).await;
         assert_eq!(place.tpms().len(), 1);

@@ -38,7 +38,7 @@ async fn start(disk: &Disk) -> (Qemu, Replication) {
         .args(["-nodefaults", "-display", "none", "-machine", "none", "-S"])
         .args(["-chardev", &chardev, "-mon", "chardev=copies,mode=control"])
         .args(["-blockdev", &memory(&disk_node(&disk.name)).to_string()])
-        .args(["-blockdev", &top_options(disk, &disk_node(&disk.name)).to_string()])
+        .args(["-blockdev", &top_node_options(disk, &disk_node(&disk.name)).to_string()])
         .stdin(Stdio::null())
         .spawn()
         .expect("install qemu-system-x86");

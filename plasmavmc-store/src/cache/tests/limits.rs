@@ -79,7 +79,9 @@ async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
         .await
         .unwrap();
     site.caught_up().await;
-    let next = record(1).with_power(plasmavmc_types::DesiredPower::Off).unwrap();
+    let next = record(1)
+        .with_desired_power(plasmavmc_types::DesiredPower::Off)
+        .unwrap();
     let write = Transaction::new().expect(entry.key(), stored).put(next.clone());
     commit(&kv, write).await.unwrap();
     let read = site

@@ -103,6 +103,7 @@ mod slow {
                     request.wait = false;
                     // The server starts qemu-img for it. QEMU itself is started by the guard.
                     request.disks = vec![plasmavmc_tests::lab::cluster::pool_disk("default", &request.name)];
+                    request.disks[0].size_mb = 8;
                     request.affinity = Some(Affinity {
                         hosts: vec![cluster.name(leads)],
                         ..Affinity::default()

@@ -173,6 +173,14 @@ const BACKUPS: &[Case] = &[
         undo: "delete restored",
     },
     Case {
+        kind: "restore",
+        prepare: "",
+        command: "backup open guest",
+        resumes: false,
+        when_done: "",
+        undo: "for vm in $(plasmavmc vm list | grep -o 'backup-[0-9a-f]*'); do delete $vm; done",
+    },
+    Case {
         kind: "backup-test",
         prepare: "",
         command: "backup test guest",
