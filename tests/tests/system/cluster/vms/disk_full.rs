@@ -13,6 +13,7 @@ use plasmavmc_tests::lab::cluster::{
     Client, NamespaceCluster, SHARED_POOL, bare, code_and_reason, report_elapsed, until,
 };
 use plasmavmc_tests::lab::hosts::HostDiskKind;
+use plasmavmc_tests::snapshots::script;
 use tonic::{Code, Status};
 
 use crate::cluster::{BOOT, SOON, done};
@@ -85,6 +86,8 @@ fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
         cluster.form().await?;
         let client = cluster.client(0)?;
         let disk = cluster.lab()[0].disk_from_outside();
+        // The store takes its reserve a moment after its start, which would leave less than `ROOM_MB`.
+        script(&cluster, 0, "soon says . find $POOL/../.. -name reserve_file").await?;
         let beside = disk.join("beside");
         let taken = free_mb(disk)?.checked_sub(ROOM_MB).context("the disk is too small")?;
         std::fs::write(&beside, vec![0xa5_u8; usize::try_from(taken << 20)?])?;
@@ -225,6 +228,6 @@ fn an_upload_ends_when_others_have_taken_its_room() {
         until ls -A $POOL | grep -q upload-; do :; done; kill -STOP $upload
         fallocate -l 300M $POOL/other; kill -CONT $upload
         if wait $upload; then false; fi; says 'room|space' cat said"#;
-        plasmavmc_tests::snapshots::script(cluster, 0, steps).await.map(drop)
+        script(cluster, 0, steps).await.map(drop)
     });
 }
