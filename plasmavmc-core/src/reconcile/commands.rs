@@ -19,7 +19,7 @@ use crate::code::Code;
 use crate::transaction::Transaction;
 use crate::view::Stored;
 use crate::vms::conditions;
-use crate::vms::lifecycle::{AdmissionVerdict, verdict};
+use crate::vms::lifecycle::{AdmissionVerdict, has_io_error, verdict};
 
 /// How long after its deadline a running command may still report its own outcome.
 const GRACE_MS: u64 = 3000;
@@ -118,6 +118,7 @@ fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
         return Some(finish(placed, operation, "not running; the VM stays stopped"));
     }
     match verdict(kind, state) {
+        _ if kind == OperationKind::Pause && is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
         AdmissionVerdict::AlreadyDone(step) => Some(finish(placed, operation, step)),
         AdmissionVerdict::Refused(reason, what_to_do) => {
             let name = &placed.record.value.spec().name;
@@ -206,6 +207,7 @@ fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostA
             let error = Code::Aborted.error("VM_STOPPED", "the VM stopped during the operation");
             Some(fail(placed, operation, error))
         }
+        OperationKind::Pause if is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
         OperationKind::Pause if placed.local_state() == VmState::Paused => Some(finish(placed, operation, "paused")),
         OperationKind::Resume if placed.local_state() == VmState::Running => Some(finish(placed, operation, "running")),
         OperationKind::Reset => {
@@ -214,6 +216,23 @@ fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostA
         // Idempotent commands are executed again.
         _ => None,
     }
+}
+
+/// Such a guest only looks paused: the keeper resumes it as soon as the failed replica is detached.
+fn is_stalled_on_replica(placed: &PlacedVm<'_>) -> bool {
+    placed.context.vm.stored.replicas.is_some()
+        && placed
+            .status()
+            .is_some_and(|status| has_io_error(&status.value) && conditions::no_space_reason(&status.value).is_none())
+}
+
+fn refuse_pause(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> HostAction {
+    let message = "cannot pause the VM while it is waiting for a replicated disk: try again when it is running";
+    fail(
+        placed,
+        operation,
+        Code::FailedPrecondition.error("NOT_POSSIBLE_NOW", message),
+    )
 }
 
 fn finish_if_stopped(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {

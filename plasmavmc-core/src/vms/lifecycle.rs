@@ -3,18 +3,18 @@
 //!
 //! ```text
 //!            pending  starting  running   paused    stopping  stopped   failed   unknown, frozen
-//!  start     joins    joins     is so     refused   refused   goes      goes     waits
-//!  stop      is so    goes      goes      refused   goes      is so     is so    waits
-//!   force    is so    goes      goes      goes      goes      is so     is so    waits
-//!  reboot    refused  refused   goes      refused   refused   refused   refused  waits
-//!  restart   refused  refused   goes      refused   refused   refused   refused  waits
-//!   force    refused  goes      goes      goes      refused   refused   refused  waits
-//!  reset     refused  refused   goes      goes      refused   refused   refused  waits
-//!  pause     refused  refused   goes      is so     refused   refused   refused  waits
-//!  resume    refused  refused   is so     goes      refused   refused   refused  waits
-//!  migrate   refused  refused   goes      refused   refused   refused   refused  refused
-//!  delete    goes     refused   refused   refused   refused   goes      goes     refused
-//!   force    goes      goes     goes      goes      goes      goes      goes     waits
+//!  start     joins    joins     no-op     refused   refused   allowed   allowed  waits
+//!  stop      no-op    allowed   allowed   refused   allowed   no-op     no-op    waits
+//!   force    no-op    allowed   allowed   allowed   allowed   no-op     no-op    waits
+//!  reboot    refused  refused   allowed   refused   refused   refused   refused  waits
+//!  restart   refused  refused   allowed   refused   refused   refused   refused  waits
+//!   force    refused  allowed   allowed   allowed   refused   refused   refused  waits
+//!  reset     refused  refused   allowed   allowed   refused   refused   refused  waits
+//!  pause     refused  refused   allowed   no-op     refused   refused   refused  waits
+//!  resume    refused  refused   no-op     allowed   refused   refused   refused  waits
+//!  migrate   refused  refused   allowed   refused   refused   refused   refused  refused
+//!  delete    allowed  refused   refused   refused   refused   allowed   allowed  refused
+//!   force    allowed   allowed  allowed   allowed   allowed   allowed   allowed  waits
 //! ```
 //! A graceful stop of a running VM may need its guest agent. The host checks that when it begins the stop.
 //!
@@ -22,8 +22,8 @@
 //! other. Only a forced stop or delete may preempt one in progress.
 
 use plasmavmc_types::{
-    DesiredPower, Operation, OperationError, OperationId, OperationKind, OperationState, Task, VmId, VmName, VmRecord,
-    VmSpec, VmState,
+    DesiredPower, ObservedState, Operation, OperationError, OperationId, OperationKind, OperationState, PauseCause,
+    Task, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
 };
 
 use crate::code::Code;
@@ -153,14 +153,13 @@ fn admit_with(
         check_deletion_protection(record.value.spec())?;
     }
     check_conflicts(kind, force_delete, name.as_str(), open)?;
-    let waits_for_space = vm
+    let may_resume = vm
         .current_status()
-        .and_then(|status| no_space_reason(&status.value))
-        .is_some();
+        .is_some_and(|status| no_space_reason(&status.value).is_some() || has_io_error(&status.value));
     let verdict = match kind {
         OperationKind::Delete if !force_delete => delete_verdict(visible.state),
-        // The host must record this pause, or the VM would resume by itself.
-        OperationKind::Pause if waits_for_space && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
+        // The host must record or refuse this pause, or the VM would resume by itself.
+        OperationKind::Pause if may_resume && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
         kind => verdict(kind, visible.state),
     };
     let (state, step) = match verdict {
@@ -222,6 +221,11 @@ pub fn verdict(kind: OperationKind, state: VmState) -> AdmissionVerdict {
         (Kind::Resume, State::Running) => AdmissionVerdict::AlreadyDone("already running"),
         (_, State::Running | State::Paused) => AdmissionVerdict::Allowed,
     }
+}
+
+pub(crate) fn has_io_error(status: &VmStatus) -> bool {
+    let cause = PauseCause::IoError;
+    status.state == ObservedState::Paused { cause }
 }
 
 fn delete_verdict(state: VmState) -> AdmissionVerdict {

@@ -1,6 +1,8 @@
 //! A VM whose pool has too little space.
 
-use plasmavmc_types::{Condition, Disk, DiskLocation, Epoch, OperationKind, PauseCause, ShortName};
+use plasmavmc_types::{
+    Condition, Disk, DiskLocation, Epoch, OperationKind, PauseCause, ReplicaEpoch, ReplicaRecord, ShortName,
+};
 
 use super::*;
 use crate::disk_space::VmSpaceStatus;
@@ -146,4 +148,33 @@ fn it_goes_on_to_power_off_when_its_host_does() {
         .seen(MachinePhase::Running)
         .written("report running")
         .check("leave");
+}
+
+#[test]
+fn a_guest_that_waits_for_a_replica_does_not_count_as_paused() {
+    let stalled = Bench::running()
+        .seen(HALTED)
+        .written("report paused")
+        .cluster(|mut cluster| {
+            let record = ReplicaRecord {
+                epoch: ReplicaEpoch::FIRST,
+                live: true,
+                clean: false,
+                moving: None,
+                replicas: [].into(),
+            };
+            cluster
+                .view
+                .put(crate::stored::Entry::Replicas(vm_id(1), record), cluster.view.revision);
+            cluster
+        });
+    for state in [OperationState::Pending, OperationState::Running] {
+        let pausing = stalled.clone().cluster(|cluster| {
+            cluster.with_operation_of(1, 1, OperationKind::Pause, |operation| {
+                operation.state = state;
+                operation.runner = Some((host_id(1), Epoch::FIRST));
+            })
+        });
+        assert_eq!(pausing.written("fail").operation(1), "NOT_POSSIBLE_NOW");
+    }
 }
