@@ -59,12 +59,14 @@ async fn a_vm_that_cannot_be_is_refused_with_every_field_that_is_wrong() {
 async fn what_is_taken_is_refused_and_the_rest_of_it_undone() {
     let cluster = Played::of_hosts(1).await;
     let first = made(&cluster, "web").await;
-    check(
-        create(&cluster, small("web")).await,
-        Code::AlreadyExists,
-        "NAME_TAKEN",
-        "update it, delete it",
-    );
+    for vmid in [0, first.vmid] {
+        check(
+            create(&cluster, api::CreateVmRequest { vmid, ..small("web") }).await,
+            Code::AlreadyExists,
+            "NAME_TAKEN",
+            "update it, delete it",
+        );
+    }
     let numbered = api::CreateVmRequest {
         vmid: first.vmid,
         ..small("other")

@@ -68,6 +68,5 @@ fn new_mac(view: &ClusterView) -> MacAddress {
 }
 
 pub(crate) fn vm_record(view: &ClusterView, vm: VmId) -> Result<&VmRecord, ApiError> {
-    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
-    Ok(&record.ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?.value)
+    view.vm_record(vm).ok_or_else(|| ApiError::VmNotFound(vm.to_string()))
 }

@@ -142,6 +142,8 @@ impl AdmissionControl<'_> {
         self.authorize(&spec, None)?;
         let charge = self.scope.charge_vm(view, vm, &spec, Transaction::new())?;
         if let Some(number) = new.number.filter(|number| view.numbers.contains_key(number)) {
+            // A repeated request conflicts in both, and the name is the better explanation.
+            check_name(self.scope, view, vm, &spec.name)?;
             let message =
                 format!("vmid {number} is already in use: choose another, or omit it to assign one automatically");
             return Err(rejection(Code::AlreadyExists, "VMID_TAKEN", message).into());
