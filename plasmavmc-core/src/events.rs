@@ -91,7 +91,7 @@ fn vm_record_event(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>
     let event = match (before, after) {
         (None, Some(record)) => {
             let spec = record.spec();
-            let text = format!("VM {name} was created: {} vCPUs, {} MB", spec.vcpus, spec.memory_mb);
+            let text = format!("VM {name} was created: {} vCPUs, {} MiB", spec.vcpus, spec.memory_mb);
             Event::new("vm.created", text)
         }
         (_, None) => Event::new("vm.removed", format!("VM {name} was deleted")),
@@ -128,7 +128,7 @@ fn describe_changes(before: &VmSpec, after: &VmSpec) -> String {
         .collect();
     let texts = fields.into_iter().map(|field| match field {
         "vcpus" => format!("vCPUs {} to {}", before.vcpus, after.vcpus),
-        "memory_mb" => format!("memory {} MB to {} MB", before.memory_mb, after.memory_mb),
+        "memory_mb" => format!("memory {} MiB to {} MiB", before.memory_mb, after.memory_mb),
         "nics" => "network cards".to_owned(),
         other => other.to_owned(),
     });
@@ -145,6 +145,9 @@ fn placement_event(
     let (name, host) = (view.vm_name(vm), view.host_name(placement.host));
     let event = match before {
         None => Event::new("vm.placed", format!("VM {name} was placed on {host}")),
+        Some(before) if before.host == placement.host => {
+            Event::new("vm.moved", format!("VM {name} was placed on {host} again"))
+        }
         Some(before) => {
             let text = format!("VM {name} was moved from {} to {host}", view.host_name(before.host));
             Event::new("vm.moved", text)

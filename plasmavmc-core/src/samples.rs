@@ -1,4 +1,4 @@
-//! A small cluster for tests: hosts that take 32 vcpus and 8192 MB, VMs of 1 and 1024.
+//! A small cluster for tests: hosts that take 32 vcpus and 8192 MiB, VMs of 1 and 1024.
 
 use std::collections::{BTreeMap, BTreeSet};
 

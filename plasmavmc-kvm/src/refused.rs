@@ -34,7 +34,7 @@ pub enum PreflightReason {
         machine: MachineType,
         newest: Option<String>,
     },
-    #[error("is {requested_mb} MB, but the host has {host_mb} MB in total")]
+    #[error("is {requested_mb} MiB, but the host has {host_mb} MiB in total")]
     MemoryExceedsHost { requested_mb: u64, host_mb: u64 },
     #[error("refers to bridge {bridge}, which does not exist on this host")]
     NoBridge { bridge: String },
@@ -73,14 +73,14 @@ pub enum PreflightReason {
     },
     #[error("is {}, which is damaged: {problem}", path.display())]
     Corrupt { path: PathBuf, problem: String },
-    #[error("is {} MB, but {} has {} MB", requested_bytes >> 20, path.display(), found_bytes.div_ceil(1 << 20))]
+    #[error("is {} MiB, but {} has {} MiB", requested_bytes >> 20, path.display(), found_bytes.div_ceil(1 << 20))]
     SizeMismatch {
         path: PathBuf,
         requested_bytes: u64,
         found_bytes: u64,
     },
     #[error(
-        "is {} MB, but {} has {} MB, and an image cannot shrink",
+        "is {} MiB, but {} has {} MiB, and an image cannot shrink",
         requested_bytes >> 20,
         path.display(),
         found_bytes.div_ceil(1 << 20)
@@ -105,7 +105,7 @@ pub enum PreflightReason {
     #[error("is {}, which {writer} writes to: a base image must never change", path.display())]
     BackingInUse { path: PathBuf, writer: String },
     #[error(
-        "is {}, which has {} MB free, but {} MB are required",
+        "is {}, which has {} MiB free, but {} MiB are required",
         directory.display(), free_bytes >> 20, requested_bytes.div_ceil(1 << 20)
     )]
     NoSpace {
@@ -184,7 +184,7 @@ impl PreflightReason {
             }
             Self::UnknownMachine { newest: None, .. } => "Use q35 or pc.".to_owned(),
             Self::MemoryExceedsHost { host_mb, .. } => {
-                format!("Specify less than {host_mb} MB, or use a host with more memory.")
+                format!("Specify less than {host_mb} MiB, or use a host with more memory.")
             }
             Self::NoBridge { bridge } => {
                 format!("Create it (ip link add {bridge} type bridge), or specify another bridge.")

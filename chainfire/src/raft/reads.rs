@@ -168,7 +168,10 @@ pub async fn confirmed_index(raft: &Raft) -> Result<u64, KvError> {
     match raft.get_read_log_id().await {
         Ok((read, _)) => Ok(read.map_or(0, |id| id.index)),
         Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(error))) => Err(KvError::NoLeader {
-            reason: format!("the leader can only reach members {:?}", error.got),
+            reason: format!(
+                "a majority of the voters is required, with only {} reachable",
+                error.got.len()
+            ),
         }),
         Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => Err(KvError::NoLeader {
             reason: "this member is not the leader".to_owned(),

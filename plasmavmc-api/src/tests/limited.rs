@@ -257,7 +257,7 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
         };
         change_as(&bob, name, "memory_mb", spec)
     };
-    let remedy = "limit 256 MB, 192 MB in use, 65 MB more requested";
+    let remedy = "limit 256 MiB, 192 MiB in use, 65 MiB more requested";
     check(grow(129).await, Code::ResourceExhausted, "QUOTA_EXCEEDED", remedy);
     grow(128).await.unwrap();
 }

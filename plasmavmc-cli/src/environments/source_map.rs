@@ -47,7 +47,7 @@ impl SourceMap {
         };
         // Without a value, servers see a zero.
         let allowed = problem.strip_prefix("is 0");
-        let allowed = allowed.map(|rest| rest.strip_prefix(" MB").unwrap_or(rest));
+        let allowed = allowed.map(|rest| rest.strip_prefix(" MiB").unwrap_or(rest));
         let allowed = allowed.filter(|rest| rest.starts_with(',') && !self.0.contains_key(&path));
         let problem = allowed.map_or_else(|| problem.clone(), |allowed| format!("is missing{allowed}"));
         (Some(at.clone()), format!("{at}: {name} {problem}"))

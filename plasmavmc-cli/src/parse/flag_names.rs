@@ -89,8 +89,8 @@ mod tests {
                 "from= of disk0 is /a, which",
             ),
             (
-                "invalid VM spec: disks[1].size_mb is 5 MB",
-                "invalid VM spec: size= of data is 5 MB",
+                "invalid VM spec: disks[1].size_mb is 5 MiB",
+                "invalid VM spec: size= of data is 5 MiB",
             ),
             (
                 "disks[0].location names pool 'p'; disks[1].location is /b",

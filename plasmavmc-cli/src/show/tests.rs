@@ -477,10 +477,10 @@ fn a_vm_is_explained() {
             at_ms: NOW - 300_000,
             kind: "place".to_owned(),
             text: "on h2".to_owned(),
-            evidence: vec!["h2 had 4096 MB free at revision 11".to_owned()],
+            evidence: vec!["h2 had 4096 MiB free at revision 11".to_owned()],
         }],
         hosts: vec![
-            verdict("h1", false, &["needs 1000 MB, 512 free", "is draining"]),
+            verdict("h1", false, &["needs 1000 MiB, 512 free", "is draining"]),
             verdict("h3", true, &[]),
         ],
         operations: vec![stop_failed()],
@@ -492,12 +492,12 @@ Its host is silent.
 
 Placement candidates:
 HOST  FITS  SCORE  REASON
-h1    no        -  needs 1000 MB, 512 free; is draining
+h1    no        -  needs 1000 MiB, 512 free; is draining
 h3    yes      40  -
 
 Decisions:
    5m ago  place: on h2 (revision 12)
-           because h2 had 4096 MB free at revision 11
+           because h2 had 4096 MiB free at revision 11
 
 Operations:
 ID                                    KIND  NAME  STATE   HOST  AGE  STEP

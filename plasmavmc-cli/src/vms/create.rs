@@ -657,13 +657,13 @@ mod tests {
                 Err(Status::invalid_argument("exposed_ports needs a network card"))
             }
             "GetVmDefaults" => Err(Status::unimplemented("too old")),
-            _ => Err(Status::invalid_argument("disks[0].size_mb is 0 MB")),
+            _ => Err(Status::invalid_argument("disks[0].size_mb is 0 MiB")),
         })
         .await;
         for (flags, form, says) in [
-            ("--disk pool=p,size=1G", "table", "size= of disk0 is 0 MB"),
-            ("--disk pool=p,size=1G", "json", "disks[0].size_mb is 0 MB"),
-            ("--image debian-12 --size 1M", "table", "--size is 0 MB"),
+            ("--disk pool=p,size=1G", "table", "size= of disk0 is 0 MiB"),
+            ("--disk pool=p,size=1G", "json", "disks[0].size_mb is 0 MiB"),
+            ("--image debian-12 --size 1M", "table", "--size is 0 MiB"),
             ("--expose 80:80 --expose 81:80", "table", "--expose is 81, taken"),
             ("--expose 80:80", "table", "--expose needs a network card"),
         ] {

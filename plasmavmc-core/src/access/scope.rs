@@ -213,8 +213,8 @@ impl Scope {
         let mut takes_more = false;
         for (kind, (what, unit, quota)) in [
             ("VM", "", quota.vms),
-            ("memory", " MB", quota.memory_mb),
-            ("disk", " MB", quota.disk_mb),
+            ("memory", " MiB", quota.memory_mb),
+            ("disk", " MiB", quota.disk_mb),
         ]
         .into_iter()
         .enumerate()
@@ -305,7 +305,7 @@ fn check_foreign_labels(
     }
 }
 
-/// The quota usage of a VM with this spec: VM count, MB of memory, MB of disk. A running VM keeps its memory until its
+/// The quota usage of a VM with this spec: VM count, MiB of memory, MiB of disk. A running VM keeps its memory until its
 /// next start, and a snapshot can grow as large as the disks.
 fn quota_usage(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);

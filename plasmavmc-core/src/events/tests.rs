@@ -26,7 +26,7 @@ fn a_vm_is_created_changed_and_removed() {
     let event = of_record(
         None,
         Some(&record),
-        Some(("vm.created", "VM vm1 was created: 1 vCPUs, 1024 MB")),
+        Some(("vm.created", "VM vm1 was created: 1 vCPUs, 1024 MiB")),
     );
     assert_eq!(event.unwrap().vm, Some(id));
     let off = record.with_desired_power(DesiredPower::Off).unwrap();
@@ -40,7 +40,7 @@ fn a_vm_is_created_changed_and_removed() {
     of_record(
         Some(&record),
         Some(&changed),
-        Some(("vm.updated", "VM vm1 was updated: memory 1024 MB to 2048 MB")),
+        Some(("vm.updated", "VM vm1 was updated: memory 1024 MiB to 2048 MiB")),
     );
     let deleted = record.delete().unwrap();
     of_record(

@@ -94,7 +94,7 @@ fn a_refusal_says_what_is_against_each_host() {
     let closed = plain.mode(2, HostMode::Draining).silent(3, 60_000);
     check(&closed, Some(2), "h2: draining");
     check(&closed, None, "h2: draining; h3: ");
-    check(&running(|vm| vm.memory_mb = 1 << 20), Some(3), "h3: needs 1048576 MB");
+    check(&running(|vm| vm.memory_mb = 1 << 20), Some(3), "h3: needs 1048576 MiB");
     check(&running(|vm| vm.tpm = true), None, "TPM");
 }
 

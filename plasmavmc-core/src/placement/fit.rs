@@ -111,7 +111,7 @@ impl fmt::Display for UnfitReason<'_> {
                      make it a preferred host of the VM",
             ),
             Self::CapacityUnknown => f.write_str("has not reported its capacity yet"),
-            Self::Memory { needs, free, of } => write!(f, "needs {needs} MB, {free} of {of} free"),
+            Self::Memory { needs, free, of } => write!(f, "needs {needs} MiB, {free} of {of} free"),
             Self::Vcpus { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
             Self::MissingPool(pool) => write!(f, "has no pool {pool}"),
             Self::MissingNetwork(network) => write!(f, "has no {network}"),

@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(found, expected);
     }
 
-    /// Host 1 takes 32 vcpus and 8192 MB, host 2 takes 4 and 65536.
+    /// Host 1 takes 32 vcpus and 8192 MiB, host 2 takes 4 and 65536.
     fn cluster() -> Cluster {
         Cluster::of_hosts(1).with_host(2, |fields| {
             (fields.capacity.vcpus, fields.capacity.memory_mb) = (4, 65_536);

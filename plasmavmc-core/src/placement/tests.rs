@@ -121,7 +121,7 @@ fn a_witness_gets_no_vms() {
 fn memory_and_processors_are_counted_by_what_was_placed() {
     let big = |fields: &mut VmSpecFields| fields.memory_mb = 7169;
     let cluster = Cluster::of_hosts(1).with_vm_of(1, big).with_vm(2).placed(2, 1);
-    refused(&cluster, "needs 7169 MB, 7168 of 8192 free");
+    refused(&cluster, "needs 7169 MiB, 7168 of 8192 free");
     check(&cluster.clone().off(2), 1);
     // VM 2 is wanted off, but its host has not reported that it is.
     let still_runs = cluster.off(2).says(2, ObservedState::Running);
@@ -340,7 +340,10 @@ fn of_many_hosts_only_some_are_named() {
     let sentence = asked(&Cluster::of_hosts(16).with_vm_of(1, big), |asked| {
         asked.unschedulable_reason()
     });
-    assert!(sentence.ends_with("h9: needs 8193 MB, 8192 of 8192 free"), "{sentence}");
+    assert!(
+        sentence.ends_with("h9: needs 8193 MiB, 8192 of 8192 free"),
+        "{sentence}"
+    );
     let sentence = asked(&Cluster::of_hosts(20).with_vm_of(1, big), |asked| {
         asked.unschedulable_reason()
     });

@@ -22,7 +22,7 @@ impl ControlPlanner<'_> {
             };
             let (vcpus, memory_mb, generation) = (spec.vcpus, spec.memory_mb, record.value.generation());
             facts.push(format!(
-                "VM: {power}, generation {generation}, {vcpus} vCPUs, {memory_mb} MB (revision {revision})"
+                "VM: {power}, generation {generation}, {vcpus} vCPUs, {memory_mb} MiB (revision {revision})"
             ));
         }
         match &vm.placement {
@@ -64,7 +64,7 @@ impl ControlPlanner<'_> {
         }
         if let Some(heartbeat) = &host_view.heartbeat {
             let capacity = heartbeat.value.capacity;
-            facts.push(format!("capacity {} vCPUs, {} MB", capacity.vcpus, capacity.memory_mb));
+            facts.push(format!("capacity {} vCPUs, {} MiB", capacity.vcpus, capacity.memory_mb));
         }
         format!("host {name}: {}", facts.join(", "))
     }

@@ -130,7 +130,7 @@ impl<'a> ControlPlanner<'a> {
             ),
             Some(kind) if kind.starts_vm() => (
                 "NOT_STARTED",
-                "the desired state remains running; `explain` shows what the VM is waiting for",
+                "the desired state remains running, so the VM starts as soon as it can",
             ),
             Some(OperationKind::Delete) => (
                 "NOT_CONFIRMED",

@@ -56,7 +56,7 @@ pub enum MachineError {
     NoSuchDevice { kind: &'static str, name: String },
     #[error("device {name:?} already exists")]
     DeviceExists { name: String },
-    #[error("{name} is {have_mb} MB; a disk cannot shrink")]
+    #[error("{name} is {have_mb} MiB; a disk cannot shrink")]
     WouldShrink { name: String, have_mb: u64 },
     #[error("QEMU command failed")]
     Qmp(#[from] QmpError),

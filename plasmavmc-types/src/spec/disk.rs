@@ -211,7 +211,7 @@ impl Disk {
     pub(super) fn check(&self, field: &str, checks: &mut Validator) {
         let has_size = (1..=MAX_DISK_MB).contains(&self.size_mb);
         checks.require(has_size, format!("{field}.size_mb"), || {
-            format!("is {} MB, expected 1 to {MAX_DISK_MB} MB", self.size_mb)
+            format!("is {} MiB, expected 1 to {MAX_DISK_MB} MiB", self.size_mb)
         });
         self.location.check(&format!("{field}.location"), checks);
         checks.require(

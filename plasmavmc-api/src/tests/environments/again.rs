@@ -124,7 +124,7 @@ async fn a_vm_that_a_declared_one_refers_to_is_not_pruned() {
     let shown = plan(backend, &rest).await.unwrap();
     assert_eq!(
         shown.notes,
-        ["no longer declared: VM old, network blue; --prune deletes them"]
+        ["no longer declared: VM old, network blue; apply with prune to delete them"]
     );
     rest.prune = true;
     let shown = plan(backend, &rest).await.unwrap();
@@ -150,7 +150,7 @@ async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
     assert_eq!(words(&shown), Vec::<String>::new());
     assert_eq!(
         shown.notes,
-        ["VM web has pending changes: memory_mb; add --restart to apply them"]
+        ["VM web has pending changes: memory_mb; restart it to apply them"]
     );
     request.restart = true;
     let shown = plan(backend, &request).await.unwrap();

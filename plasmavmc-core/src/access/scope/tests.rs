@@ -35,7 +35,7 @@ fn owned(owner: &str) -> impl Fn(&mut VmSpecFields) {
     move |fields| fields.labels = [label.clone()].into()
 }
 
-/// VM 1 is Bob's, VM 2 is Alice's, and VM 3 has no label. Each has 1024 MB of memory.
+/// VM 1 is Bob's, VM 2 is Alice's, and VM 3 has no label. Each has 1024 MiB of memory.
 fn cluster(most: QuotaAmounts) -> (Scope, ClusterView) {
     let cluster = Cluster::of_hosts(1).with_vm_of(1, owned("bob"));
     let mut view = cluster.with_vm_of(2, owned("alice")).with_vm(3).view;
@@ -118,13 +118,13 @@ fn a_quota_counts_what_the_vms_of_the_user_take_and_says_what_is_missing() {
     check([2, 2048, 8], 4, 1024, 8, None);
     let refused = "VM quota exceeded for user bob: limit 1, 1 in use, 1 more requested";
     check([1, 0, 0], 4, 1024, 8, Some(refused));
-    let refused = "memory quota exceeded for user bob: limit 2047 MB, 1024 MB in use, 1024 MB more requested";
+    let refused = "memory quota exceeded for user bob: limit 2047 MiB, 1024 MiB in use, 1024 MiB more requested";
     check([0, 2047, 0], 4, 1024, 8, Some(refused));
-    let refused = "disk quota exceeded for user bob: limit 7 MB, 0 MB in use, 8 MB more requested";
+    let refused = "disk quota exceeded for user bob: limit 7 MiB, 0 MiB in use, 8 MiB more requested";
     check([0, 0, 7], 4, 1024, 8, Some(refused));
     // A change of a VM that exists needs only the difference.
     check([1, 2048, 8], 1, 2048, 8, None);
-    check([1, 2048, 0], 1, 2049, 8, Some("1025 MB more"));
+    check([1, 2048, 0], 1, 2049, 8, Some("1025 MiB more"));
     // Somebody who has too much already may still shrink a VM.
     check([1, 512, 0], 1, 768, 8, None);
 }
@@ -228,7 +228,7 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
             is_allowed
         );
     }
-    // The disk of 8 MB, a snapshot, the replaced disk with a snapshot of its own, and the new snapshot.
+    // The disk of 8 MiB, a snapshot, the replaced disk with a snapshot of its own, and the new snapshot.
     for (disk_mb, is_allowed) in [(40, true), (39, false)] {
         let (scope, mut cluster) = with_quota(disk_mb);
         crate::snapshots::tests::change(&mut cluster, 1, |points| {

@@ -73,8 +73,9 @@ impl<'a> EnvironmentPlanner<'a> {
         let them = if names.len() == 1 { "it" } else { "them" };
         if !names.is_empty() {
             let names = names.join(", ");
-            self.notes
-                .push(format!("no longer declared: {names}; --prune deletes {them}"));
+            self.notes.push(format!(
+                "no longer declared: {names}; apply with prune to delete {them}"
+            ));
         }
     }
 
@@ -137,7 +138,7 @@ impl<'a> EnvironmentPlanner<'a> {
                 };
                 let problem = format!(
                     "refers to VM {}, which is no longer declared and would be deleted by \
-                     --prune: declare it, or remove this reference from VM {}",
+                     pruning: declare it, or remove this reference from VM {}",
                     self.draft.vm_name(old),
                     vm.name
                 );

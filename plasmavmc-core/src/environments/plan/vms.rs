@@ -397,7 +397,7 @@ impl EnvironmentPlanner<'_> {
         if let Some(pending) = pending.filter(|_| pending_fields.is_empty()) {
             let fields = pending.split_once(": ").map_or(pending.as_str(), |(_, fields)| fields);
             self.notes.push(format!(
-                "VM {} has pending changes: {fields}; add --restart to apply them",
+                "VM {} has pending changes: {fields}; restart it to apply them",
                 vm.name
             ));
         }

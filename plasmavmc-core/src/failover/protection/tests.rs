@@ -63,7 +63,7 @@ fn what_would_fit_nowhere_after_a_loss_is_told_for_each_host() {
             .collect();
         assert_eq!(found, expected);
     };
-    // Hosts have 8192 MB.
+    // Hosts have 8192 MiB.
     let two = Cluster::of_hosts(2)
         .with_vm_of(1, of_memory(5000))
         .placed(1, 1)

@@ -15,7 +15,7 @@ use crate::vms::visible;
 /// Failed units are stored, and a guest may print anything.
 const MAX_UNITS: usize = 32;
 const MAX_UNIT_CHARS: usize = 48;
-/// What an update may need on each file system, in MB.
+/// What an update may need on each file system, in MiB.
 const MIN_FREE_MB: u64 = 500;
 /// A kernel with its initrd.
 const MIN_BOOT_FREE_MB: u64 = 150;
@@ -40,7 +40,7 @@ pub struct GuestInspection {
     pub has_package_manager: bool,
     pub updates: u32,
     pub reboot: RebootRequirement,
-    /// Free space in MB, and where.
+    /// Free space in MiB, and where.
     pub free_space: Vec<(u64, String)>,
     pub failed_units: BTreeSet<String>,
 }
@@ -116,7 +116,7 @@ pub fn check_free_space(inspection: &GuestInspection) -> Option<String> {
         .iter()
         .find(|(mb, path)| *mb < min_free_mb(path))?;
     Some(format!(
-        "{path} has only {mb} MB free, but an update can require {}",
+        "{path} has only {mb} MiB free, but an update can require {}",
         min_free_mb(path)
     ))
 }

@@ -131,7 +131,7 @@ fn the_phases_follow_from_the_inspections() {
             "since the update: new",
         ),
         (false, &["updates=3", "updates=3"], "no updates were installed"),
-        (false, &["updates=3\nroom=10 /"], "only 10 MB"),
+        (false, &["updates=3\nroom=10 /"], "only 10 MiB"),
     ] {
         let found = run(is_dry_run, outputs).unwrap_or_else(|problem| problem);
         assert!(found.contains(expected), "{outputs:?}: {found}");

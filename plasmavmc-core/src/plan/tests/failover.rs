@@ -111,7 +111,7 @@ fn without_room_it_waits_visibly_and_starts_when_room_comes() {
     let full = listening(fenced(leased(full, 1), 1));
     let noted = check(&full, &[ControlKind::RecordWaiting]);
     let text = &noted[0].change.decision.as_ref().unwrap().text;
-    assert!(text.contains("was fenced") && text.contains("7000 MB"), "{text}");
+    assert!(text.contains("was fenced") && text.contains("7000 MiB"), "{text}");
     check(&full.with_host(3, |_| ()), &[ControlKind::Failover]);
 }
 

@@ -311,14 +311,14 @@ fn a_creation_that_found_no_host_in_time_says_why() {
         .with_vm_of(1, |fields| fields.memory_mb = 9000)
         .with_operation_of(1, 1, OperationKind::Create, |operation| {
             operation.deadline_ms = NOW_MS;
-            operation.step = "no suitable host: h1: needs 9000 MB".to_owned();
+            operation.step = "no suitable host: h1: needs 9000 MiB".to_owned();
         });
     let actions = plan_of(&cluster);
     let OperationState::Failed(error) = &operation_in(&actions[0]).state else {
         panic!("{actions:#?}");
     };
     assert_eq!((error.code, error.reason.as_str()), (4, "NO_HOST_FITS"));
-    assert!(error.message.contains("needs 9000 MB"), "{error}");
+    assert!(error.message.contains("needs 9000 MiB"), "{error}");
 }
 
 #[test]

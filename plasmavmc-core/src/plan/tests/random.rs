@@ -140,7 +140,7 @@ proptest! {
         }
         for (host, (memory_mb, gets)) in used(&after.view) {
             let had = before.get(&host).map_or(0, |(memory_mb, _)| *memory_mb);
-            prop_assert!(memory_mb <= 8192.max(had), "{host}: {memory_mb} MB of {gets} VMs, {had} before");
+            prop_assert!(memory_mb <= 8192.max(had), "{host}: {memory_mb} MiB of {gets} VMs, {had} before");
         }
     }
 }

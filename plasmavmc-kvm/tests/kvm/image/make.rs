@@ -176,7 +176,7 @@ async fn a_full_file_system_is_named_and_left_as_it_was() {
     assert!(
         refused
             .to_string()
-            .contains("which has 1 MB free, but 8 MB are required. Free some space"),
+            .contains("which has 1 MiB free, but 8 MiB are required. Free some space"),
         "{refused}"
     );
     assert!(matches!(reason_of(refused), PreflightReason::NoSpace { .. }));
