@@ -26,7 +26,6 @@ trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 exec </dev/null >"$OUT/stdout" 2>"$OUT/stderr"
 PATH=$(dirname "$CLI"):$PATH
 cd "$LAB"
-trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 # says TEXT COMMAND...: it succeeds, and prints this.
 says() { local said; said=$("${@:2}" 2>&1) && grep -qE -- "$1" <<<"$said" || { echo "not '$1' in: $said" >&2; return 1; }; }
 # refuses TEXT COMMAND...: it fails, and prints this.

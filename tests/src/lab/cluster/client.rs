@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use chainfire::proto as store;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::environment_service_client::EnvironmentServiceClient;
 use plasmavmc_proto::api::guest_service_client::GuestServiceClient;
@@ -99,6 +100,46 @@ impl Client {
 
     pub fn users(&self) -> UserServiceClient<Channel> {
         UserServiceClient::new(self.channel.clone())
+    }
+
+    /// Changes a stored JSON value as a cluster member could, for example a timestamp. This node must be the leader.
+    pub async fn edit_stored(&self, key: &'static str, edit: impl FnOnce(&mut serde_json::Value)) -> Result<()> {
+        let get = store::GetRequest {
+            key: key.into(),
+            stale: false,
+        };
+        let row = store::kv_client::KvClient::new(self.channel.clone())
+            .get(get)
+            .await?
+            .into_inner()
+            .kv
+            .context("no such key")?;
+        let mut value = serde_json::from_slice(&row.value)?;
+        edit(&mut value);
+        let put = store::PutCommand {
+            key: row.key,
+            value: serde_json::to_vec(&value)?.into(),
+        };
+        let put = store::OpCommand {
+            op: Some(store::op_command::Op::Put(put)),
+        };
+        let txn = store::TxnCommand {
+            success: vec![put],
+            ..Default::default()
+        };
+        let mut members = store::cluster_client::ClusterClient::new(self.member_channel.clone());
+        let status = members.status(store::StatusRequest {}).await?.into_inner();
+        let request = store::ProposeRequest {
+            cluster_id: status.cluster_id,
+            to: status.leader_id,
+            commands: vec![store::Command {
+                command: Some(store::command::Command::Txn(txn)),
+            }],
+        };
+        store::raft_client::RaftClient::new(self.member_channel.clone())
+            .propose(request)
+            .await?;
+        Ok(())
     }
 
     pub async fn status(&self) -> Result<ClusterStatus, Status> {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use plasmavmc_tests::lab::cluster::Programs;
 use plasmavmc_tests::lab::prose::{DocsLab, HOST_NAMES};
 
 use super::{commands, here, name_of, package, three_hosts, until_done};
@@ -35,6 +36,39 @@ const OPEN_A_PULL: &str = r#"
 perl -MIO::Socket -e '$socket = IO::Socket::INET->new(Listen => 9, LocalPort => 8099); fork or sleep 600' >/dev/null 2>&1
 plasmavmc image pull stuck-$host --url http://127.0.0.1:8099/stuck.qcow2 --no-wait
 plasmavmc op list | grep "stuck-$host""#;
+
+/// Installs a server with failpoints. Each start reads the failpoint from `/failpoint` and removes that file.
+const INSTALL_WITH_FAILPOINTS: &str = r#"
+dpkg-deb --raw-extract $package tree
+strip -o tree/usr/bin/plasmavmc-server $server
+printf '#!/bin/sh\ncp /next-failpoint /failpoint || true\n' | install -m 755 /dev/stdin tree/DEBIAN/preinst
+dpkg-deb -Znone --build tree next.deb
+apt-get install --yes --no-install-recommends ./next.deb
+cat >>/etc/default/plasmavmc-server <<'END'
+unset PLASMAVMC_FAILPOINT; echo >>/starts
+if [ -e /failpoint ]; then PLASMAVMC_FAILPOINT=$(cat /failpoint); rm /failpoint; fi
+END
+until plasmavmc cluster init; do sleep 0.2; done
+plasmavmc vm create web --vcpus 1 --memory 64M --agent none"#;
+/// The old server and the new one both die after their write number `$step`. The client dies with the old one.
+const CRASH_AT_STEP: &str = r#"
+echo $step >>tree/usr/bin/plasmavmc-server
+sed -i "s/^Version: .*/Version: 0.1.$step/" tree/DEBIAN/control
+dpkg-deb -Znone --build tree next.deb
+echo engine-after:$step | tee /failpoint >/next-failpoint
+systemctl restart plasmavmc-server
+until plasmavmc vm get web; do sleep 0.2; done
+: >/starts
+plasmavmc cluster upgrade next.deb --yes &
+while kill -0 $! && [[ ! -s /starts ]]; do sleep 0.05; done
+kill -9 $! || true
+until [[ $(plasmavmc op list 2>&1) == *'no operations in progress'* ]]; do sleep 0.5; done
+plasmavmc op list --all | tee operations
+[[ $(grep -cE 'upgrade .* done' operations) == $step ]]
+dpkg-query --show plasmavmc | grep -F 0.1.$step
+cmp tree/usr/bin/plasmavmc-server /proc/$(pgrep -ox plasmavmc-serve)/exe
+[[ ! -e /var/lib/plasmavmc/upgrade/unpacked ]]
+echo "crashes: $(($(wc -l </starts) - 1))""#;
 
 fn with_a_drain(home: &DocsLab, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
@@ -121,6 +155,26 @@ fn have(home: &DocsLab, versions: [&str; 3]) -> Result<()> {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn an_upgrade_completes_if_the_client_and_the_server_die_at_any_step() -> Result<()> {
+        let home = DocsLab::build(1)?;
+        let (package, server) = (package()?, Programs::with_failpoints()?.server);
+        home.run_script(0, "ip route add default via 10.77.0.1")?;
+        home.run_block(&here(&format!(
+            "package={package:?} server={server:?}{INSTALL_WITH_FAILPOINTS}"
+        )))?;
+        let qemus = home.qemus(0);
+        for step in 1.. {
+            let output = home.run_block(&here(&format!("step={step}{CRASH_AT_STEP}")))?;
+            ensure!(home.qemus(0) == qemus, "the guest was restarted at step {step}");
+            if output.contains("crashes: 0") {
+                ensure!(step > 3, "an upgrade had only {step} steps");
+                break;
+            }
+        }
+        Ok(())
+    }
 
     #[test]
     fn all_hosts_are_upgraded_and_no_guest_restarts() -> Result<()> {

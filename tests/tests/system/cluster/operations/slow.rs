@@ -1,5 +1,5 @@
 //! Kills the client and the server after each write of an operation, for every kind that the engine runs.
-//! `torture failpoints` does the same for the actions on one VM, and `prose/upgrade.rs` interrupts an upgrade.
+//! `torture failpoints` does the same for the actions on one VM, and `prose/upgrade.rs` for an upgrade.
 
 use anyhow::{Context, Result, bail, ensure};
 use plasmavmc_proto::api::ListOperationsRequest;
@@ -34,7 +34,7 @@ const IMAGES: &[Case] = &[
     Case {
         kind: "pull",
         prepare: "",
-        command: "image pull tiny",
+        command: "plasmavmc image pull tiny",
         resumes: false,
         when_done: "says tiny plasmavmc image list",
         undo: "plasmavmc image delete tiny || true",
@@ -42,7 +42,7 @@ const IMAGES: &[Case] = &[
     Case {
         kind: "create",
         prepare: "",
-        command: "image create golden --vm off",
+        command: "plasmavmc image create golden --vm off",
         resumes: false,
         when_done: "says golden plasmavmc image list",
         undo: "plasmavmc image delete golden || true",
@@ -50,7 +50,7 @@ const IMAGES: &[Case] = &[
     Case {
         kind: "apply",
         prepare: "echo '{environment: shop, vms: {shop: {vcpus: 1, memory_mb: 64}}}' >shop.yaml",
-        command: "apply --yes -f shop.yaml",
+        command: "plasmavmc apply --yes -f shop.yaml",
         resumes: false,
         when_done: "is running shop",
         undo: "delete shop",
@@ -61,7 +61,7 @@ const NEW_VMS: &[Case] = &[
     Case {
         kind: "create",
         prepare: "",
-        command: "vm create new --memory 64M --vcpus 1 --disk pool=default,image=tiny",
+        command: "plasmavmc vm create new --memory 64M --vcpus 1 --disk pool=default,image=tiny",
         resumes: true,
         when_done: "is running new",
         undo: "delete new; plasmavmc image delete tiny",
@@ -69,7 +69,7 @@ const NEW_VMS: &[Case] = &[
     Case {
         kind: "clone",
         prepare: "",
-        command: "vm clone off twin",
+        command: "plasmavmc vm clone off twin",
         resumes: true,
         when_done: "is running twin",
         undo: "delete twin",
@@ -80,7 +80,7 @@ const POWER: &[Case] = &[
     Case {
         kind: "stop",
         prepare: "",
-        command: "vm stop a b --force",
+        command: "plasmavmc vm stop a b --force",
         resumes: true,
         when_done: "is stopped a b",
         undo: "plasmavmc vm start a b",
@@ -88,7 +88,7 @@ const POWER: &[Case] = &[
     Case {
         kind: "start",
         prepare: "plasmavmc vm stop a b --force",
-        command: "vm start a b",
+        command: "plasmavmc vm start a b",
         resumes: true,
         when_done: "is running a b",
         undo: "",
@@ -96,27 +96,37 @@ const POWER: &[Case] = &[
     Case {
         kind: "restart",
         prepare: "",
-        command: "vm restart a b --force",
+        command: "plasmavmc vm restart a b --force",
         resumes: true,
         when_done: "",
         undo: "",
     },
 ];
 
-const PATCHES: &[Case] = &[Case {
-    kind: "patch",
-    prepare: "soon guest guest 'echo bash >/updates'",
-    command: "patch guest --snapshot",
-    resumes: true,
-    when_done: "guest guest 'test ! -s /updates'",
-    undo: "plasmavmc vm snapshot delete guest $(plasmavmc vm snapshot list guest | grep -o 'patch-[0-9-]*')",
-}];
+const PATCHES: &[Case] = &[
+    Case {
+        kind: "patch",
+        prepare: r#"soon guest guest true; guest guest "$(<apt.sh); touch /run/reboot-required""#,
+        command: "plasmavmc patch guest --reboot if-needed",
+        resumes: true,
+        when_done: "guest guest 'test ! -e /run/reboot-required'",
+        undo: r#"guest guest "$(<apt.sh)""#,
+    },
+    Case {
+        kind: "patch",
+        prepare: "soon guest guest 'echo bash >/updates'",
+        command: "plasmavmc patch guest --snapshot",
+        resumes: true,
+        when_done: "guest guest 'test ! -s /updates'",
+        undo: "plasmavmc vm snapshot delete guest $(plasmavmc vm snapshot list guest | grep -o 'patch-[0-9-]*')",
+    },
+];
 
 const DISKS: &[Case] = &[
     Case {
         kind: "snapshot",
         prepare: "",
-        command: "vm snapshot create a new",
+        command: "plasmavmc vm snapshot create a new",
         resumes: false,
         when_done: "says new plasmavmc vm snapshot list a",
         undo: "plasmavmc vm snapshot delete a new || true",
@@ -124,7 +134,7 @@ const DISKS: &[Case] = &[
     Case {
         kind: "revert",
         prepare: "",
-        command: "vm snapshot revert a first --yes",
+        command: "plasmavmc vm snapshot revert a first --yes",
         resumes: false,
         when_done: "",
         undo: "plasmavmc vm snapshot delete a undo || true",
@@ -132,7 +142,7 @@ const DISKS: &[Case] = &[
     Case {
         kind: "export",
         prepare: "",
-        command: "vm export a exported",
+        command: "plasmavmc vm export a exported",
         resumes: false,
         when_done: "",
         undo: "rm -rf exported",
@@ -140,7 +150,7 @@ const DISKS: &[Case] = &[
     Case {
         kind: "import",
         prepare: "",
-        command: "import file publisher/tiny.qcow2 --vcpus 1 --memory 64M --name imported",
+        command: "plasmavmc import file publisher/tiny.qcow2 --vcpus 1 --memory 64M --name imported",
         resumes: false,
         when_done: "plasmavmc vm get imported",
         undo: "delete imported",
@@ -151,7 +161,7 @@ const BACKUPS: &[Case] = &[
     Case {
         kind: "backup",
         prepare: "",
-        command: "backup create a",
+        command: "plasmavmc backup create a",
         resumes: false,
         when_done: "",
         undo: "",
@@ -159,7 +169,7 @@ const BACKUPS: &[Case] = &[
     Case {
         kind: "restore",
         prepare: "",
-        command: "backup restore a --yes",
+        command: "plasmavmc backup restore a --yes",
         resumes: false,
         when_done: "",
         undo: "plasmavmc vm snapshot delete a undo || true",
@@ -167,7 +177,7 @@ const BACKUPS: &[Case] = &[
     Case {
         kind: "restore",
         prepare: "",
-        command: "backup restore a --as restored",
+        command: "plasmavmc backup restore a --as restored",
         resumes: false,
         when_done: "is stopped restored",
         undo: "delete restored",
@@ -175,7 +185,7 @@ const BACKUPS: &[Case] = &[
     Case {
         kind: "restore",
         prepare: "",
-        command: "backup open guest",
+        command: "plasmavmc backup open guest",
         resumes: false,
         when_done: "",
         undo: "for vm in $(plasmavmc vm list | grep -o 'backup-[0-9a-f]*'); do delete $vm; done",
@@ -183,7 +193,7 @@ const BACKUPS: &[Case] = &[
     Case {
         kind: "backup-test",
         prepare: "",
-        command: "backup test guest",
+        command: "plasmavmc backup test guest",
         resumes: false,
         when_done: "",
         undo: "",
@@ -191,18 +201,28 @@ const BACKUPS: &[Case] = &[
     Case {
         kind: "check",
         prepare: "",
-        command: "backup target check nas",
+        command: "plasmavmc backup target check nas",
         resumes: false,
         when_done: "",
         undo: "",
     },
 ];
 
+/// No client starts a prune: the scheduler does, when the last one is a day old.
+const PRUNES: &[Case] = &[Case {
+    kind: "prune",
+    prepare: "",
+    command: r#"(soon says 'pruned_at_ms"?: *[1-9]' plasmavmc kv get /backup-targets/nas; soon idle)"#,
+    resumes: false,
+    when_done: "",
+    undo: "plasmavmc backup create a; plasmavmc backup target check nas",
+}];
+
 const MIGRATIONS: &[Case] = &[
     Case {
         kind: "migrate",
         prepare: "soon guest guest true",
-        command: "vm migrate guest --cold",
+        command: "plasmavmc vm migrate guest --cold",
         resumes: true,
         when_done: "",
         undo: "",
@@ -210,7 +230,7 @@ const MIGRATIONS: &[Case] = &[
     Case {
         kind: "balance",
         prepare: "plasmavmc vm migrate a h3",
-        command: "cluster balance --apply",
+        command: "plasmavmc cluster balance --apply",
         resumes: true,
         when_done: "says '^host +h2' plasmavmc vm get a",
         undo: "",
@@ -228,7 +248,7 @@ async fn crash_at(cluster: &NamespaceCluster, case: &Case, step: u32) -> Result<
     run(cluster, 0, case.prepare).await?;
     restart(cluster, &[(FAILPOINT_ENV, &format!("engine-after:{step}"))]).await?;
     let command = format!(
-        r#"plasmavmc {} &
+        r#"{} &
         while kill -0 $! 2>/dev/null; do
             : 2>/dev/null <"/dev/tcp/${{PLASMAVMC_SERVER/://}}" || break
             sleep 0.05
@@ -237,6 +257,12 @@ async fn crash_at(cluster: &NamespaceCluster, case: &Case, step: u32) -> Result<
         case.command
     );
     let began_ms = u64::try_from(std::time::UNIX_EPOCH.elapsed()?.as_millis())?;
+    if case.kind == "prune" {
+        cluster
+            .client(0)?
+            .edit_stored("/backup-targets/nas", |target| target["pruned_at_ms"] = 0.into())
+            .await?;
+    }
     let output = run(cluster, 0, &format!("exec 2>&1; {command}")).await?;
     let has_died = cluster.client(0)?.status().await.is_err();
     restart(cluster, &[]).await?;
@@ -333,6 +359,13 @@ fn backups() {
         boot_guest(&cluster, "guest").await?;
         crash_at_each_step(&cluster, setup, BACKUPS).await
     });
+}
+
+#[test]
+fn prunes() {
+    let setup = "create a --disk pool=default,size=8M
+        plasmavmc backup target add nas $LAB/nas; plasmavmc backup create a";
+    with_hosts(1, async |cluster| crash_at_each_step(&cluster, setup, PRUNES).await);
 }
 
 /// The VMs stay off the host that dies, because a migration ends with the server of either side. A live migration has
