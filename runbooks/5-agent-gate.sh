@@ -19,7 +19,7 @@ for node in "${NODES[@]}"; do
     for action in StopVm RebootVm RestartVm; do
         begun=$(now)
         if said=$(call "$node" "VmService/$action" "{\"id\":\"$id\",\"wait\":true}" 2>&1); then
-            grep -q AGENT_SILENT <<<"$said" || fail "$action through $node: $said"
+            grep -q AGENT_UNRESPONSIVE <<<"$said" || fail "$action through $node: $said"
         fi
         measured "$action through $node, refused because the agent is silent" "$begun"
         is_in_state "$node" "$id" RUNNING || fail "$action changed something"

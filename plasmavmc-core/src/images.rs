@@ -70,7 +70,7 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
     let Some(placement) = placement else {
         let disk = &disk.name;
         let message = format!("disk {disk} of VM {name} has not been created yet: start the VM once");
-        return refuse("DISK_NOT_MADE", message);
+        return refuse("DISK_NOT_CREATED", message);
     };
     let image = disk.image.as_ref().and_then(|image| view.images.get(image));
     let user = spec.cloud_init.as_ref().map(|cloud_init| cloud_init.user.clone());
@@ -131,7 +131,7 @@ mod tests {
         check(&stopped(), "", Ok("root"));
         check(&stopped(), "data", Ok("data"));
         check(&stopped(), "tools", Err("NO_SUCH_DISK"));
-        check(&stopped(), "new", Err("DISK_NOT_MADE"));
+        check(&stopped(), "new", Err("DISK_NOT_CREATED"));
         check(&Cluster::of_hosts(2).with_vm(1).off(1), "", Err("NO_SUCH_DISK"));
         check(&running(), "", Err("VM_RUNNING"));
         // It is wanted off, and its guest is still powering off.

@@ -192,7 +192,7 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
     };
     match others.find(collides) {
         Some(other) => Err(failed_precondition(
-            "NETWORK_COLLIDES",
+            "NETWORK_CONFLICT",
             format!("conflicts with network {}", other.name),
         )),
         None => Ok(Some(unchanged(view, &key).put(network.clone()))),

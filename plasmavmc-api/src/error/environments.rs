@@ -39,7 +39,7 @@ impl EnvironmentError {
     pub const fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
             Self::NotFound(_) => (Code::NotFound, "ENVIRONMENT_NOT_FOUND"),
-            Self::InProgress { .. } | Self::InProgressByOther(_) => (Code::Aborted, "UNDER_WAY"),
+            Self::InProgress { .. } | Self::InProgressByOther(_) => (Code::Aborted, "IN_PROGRESS"),
             Self::OwnedByOther(_) => (Code::AlreadyExists, "NAME_TAKEN"),
             Self::TooManyApplies(_) => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
             Self::PlanChanged => (Code::Aborted, "PLAN_CHANGED"),

@@ -307,26 +307,26 @@ impl ClusterError {
     const fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
             ClusterError::AlreadyMember(_) => (Code::FailedPrecondition, "IN_A_CLUSTER"),
-            ClusterError::InProgress => (Code::Aborted, "CLUSTER_CHANGE_UNDER_WAY"),
+            ClusterError::InProgress => (Code::Aborted, "CLUSTER_CHANGE_IN_PROGRESS"),
             ClusterError::HostNameTaken { .. } => (Code::AlreadyExists, "HOST_NAME_TAKEN"),
             ClusterError::HostIdTaken { .. } => (Code::AlreadyExists, "HOST_ID_TAKEN"),
             ClusterError::HostAddressTaken { .. } => (Code::AlreadyExists, "HOST_ADDRESS_TAKEN"),
             ClusterError::CannotJoin { .. } => (Code::FailedPrecondition, "CANNOT_JOIN"),
-            ClusterError::CannotCreate { .. } => (Code::FailedPrecondition, "CANNOT_FOUND"),
+            ClusterError::CannotCreate { .. } => (Code::FailedPrecondition, "CANNOT_INIT"),
             ClusterError::HostHasVms { .. } => (Code::FailedPrecondition, "HOST_HAS_VMS"),
             ClusterError::HostAlive { .. } => (Code::FailedPrecondition, "HOST_ALIVE"),
-            ClusterError::HostUnreachable { .. } => (Code::FailedPrecondition, "HOST_SILENT"),
+            ClusterError::HostUnreachable { .. } => (Code::FailedPrecondition, "HOST_UNRESPONSIVE"),
             ClusterError::CannotRemoveSelf { .. } => (Code::FailedPrecondition, "HOST_IS_THIS_ONE"),
-            ClusterError::WitnessCannotCreate => (Code::FailedPrecondition, "WITNESS_FOUNDS"),
+            ClusterError::WitnessCannotCreate => (Code::FailedPrecondition, "WITNESS_CANNOT_INIT"),
             ClusterError::WitnessWithoutVote { .. } => (Code::FailedPrecondition, "WITNESS_WITHOUT_VOTE"),
             ClusterError::HostIsWitness { .. } => (Code::FailedPrecondition, "HOST_IS_WITNESS"),
             ClusterError::HostOffline { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
             ClusterError::HostUnconfirmed { .. } => (Code::FailedPrecondition, "HOST_UNCONFIRMED"),
-            ClusterError::TimingsUnsupported { .. } => (Code::FailedPrecondition, "HOST_SAYS_NO_TIMINGS"),
+            ClusterError::TimingsUnsupported { .. } => (Code::FailedPrecondition, "HOST_TIMINGS_UNKNOWN"),
             ClusterError::Membership { .. } => (Code::FailedPrecondition, "MEMBERSHIP"),
             ClusterError::KeyNotReceived { .. } => (Code::FailedPrecondition, "KEY_NOT_TAKEN"),
             ClusterError::OldKeyInUse { .. } => (Code::FailedPrecondition, "OLD_KEY_IN_USE"),
-            ClusterError::KeyRotationInProgress => (Code::Aborted, "KEY_CHANGE_UNDER_WAY"),
+            ClusterError::KeyRotationInProgress => (Code::Aborted, "KEY_ROTATION_IN_PROGRESS"),
         }
     }
 }
@@ -420,7 +420,7 @@ impl ApiError {
             ApiError::OperationEnded(operation) => operation_code_and_reason(operation),
             ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
             ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_of(error.code), &error.reason),
-            ApiError::StillInProgress { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
+            ApiError::StillInProgress { .. } => (Code::DeadlineExceeded, "STILL_IN_PROGRESS"),
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
             ApiError::Kv(error) => kv_code_and_reason(error),
             ApiError::CacheBehind(_) => (Code::Unavailable, "BEHIND"),
@@ -454,8 +454,8 @@ impl ApiError {
             ApiError::VolumeNotFound { unreachable_hosts, .. } if unreachable_hosts.is_empty() => {
                 (Code::NotFound, "VOLUME_NOT_FOUND")
             }
-            ApiError::VolumeNotFound { .. } => (Code::FailedPrecondition, "HOSTS_SILENT"),
-            ApiError::VolumeNotDeletable { code, .. } => (*code, "VOLUME_STAYS"),
+            ApiError::VolumeNotFound { .. } => (Code::FailedPrecondition, "HOSTS_UNRESPONSIVE"),
+            ApiError::VolumeNotDeletable { code, .. } => (*code, "VOLUME_NOT_DELETABLE"),
             ApiError::Witness => (Code::FailedPrecondition, "WITNESS"),
             ApiError::Environment(error) => error.code_and_reason(),
             ApiError::Remote { code, .. } => (*code, "ELSEWHERE"),

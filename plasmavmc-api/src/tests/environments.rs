@@ -564,10 +564,10 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
         .await;
     let second = begun(backend, &Arc::default(), &request).await.map(drop);
     let remedy = format!("operation {operation}");
-    check(second, Code::Aborted, "UNDER_WAY", &remedy);
+    check(second, Code::Aborted, "IN_PROGRESS", &remedy);
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let third = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);
-    check(third, Code::Aborted, "UNDER_WAY", "another user is applying");
+    check(third, Code::Aborted, "IN_PROGRESS", "another user is applying");
     let cancelled = operations::cancel(backend, &operation).await.unwrap();
     assert_eq!(cancelled.state(), api::operation::State::Cancelled);
     let last = answers.collect::<Vec<_>>().await.pop().unwrap();

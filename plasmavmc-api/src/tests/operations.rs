@@ -25,7 +25,7 @@ async fn who_waits_too_long_is_told_what_goes_on() {
     check(
         waited,
         Code::DeadlineExceeded,
-        "STILL_UNDER_WAY",
+        "STILL_IN_PROGRESS",
         "wait for it to finish",
     );
     let open = operations::list(&cluster.backend, Default::default())

@@ -359,7 +359,7 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
     check(
         waited,
         Code::DeadlineExceeded,
-        "STILL_UNDER_WAY",
+        "STILL_IN_PROGRESS",
         "no suitable host: h1: needs 16384 MiB, 16320 of 16384 free; h2: needs 16384 MiB",
     );
     let explained = read::explain(&cluster.backend, api::ExplainVmRequest { id: "huge".to_owned() })

@@ -25,18 +25,18 @@ fn templates(reason: &str) -> &'static [&'static str] {
         ],
         "IMAGE_NAME_TAKEN" => &["to replace it, add --replace"],
         "POOL_ELSEWHERE" => &["add --server with the address of {host}"],
-        "OPERATION_IN_PROGRESS" | "STILL_UNDER_WAY" | "UNDER_WAY" => &[
+        "OPERATION_IN_PROGRESS" | "STILL_IN_PROGRESS" | "IN_PROGRESS" => &[
             "wait for it: plasmavmc op wait {operation}",
             "or cancel it: plasmavmc op cancel {operation}",
         ],
         "NOT_CANCELLABLE" => &["wait for it: plasmavmc op wait {operation}"],
-        "VM_PROTECTED" => &["allow the deletion: plasmavmc vm update {vm} --no-deletion-protection"],
+        "DELETION_PROTECTED" => &["allow the deletion: plasmavmc vm update {vm} --no-deletion-protection"],
         "VM_RUNNING" => &["stop it: plasmavmc vm stop {vm}"],
         "VM_FAILED" => &[
             "correct it: plasmavmc vm update {vm} --help",
             "or try again: plasmavmc vm start {vm}",
         ],
-        "AGENT_SILENT" => &[
+        "AGENT_UNRESPONSIVE" => &[
             "diagnose and repair it: plasmavmc guest ensure {vm}",
             "if the guest hangs: plasmavmc vm reset {vm}",
             "if it has no agent: plasmavmc vm update {vm} --set agent=none",
@@ -78,14 +78,14 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
             "to invite a host: plasmavmc cluster token",
         ],
         "TOKEN_UNKNOWN" | "TOKEN_EXPIRED" | "TOKEN_USED_UP" => &["on a host of the cluster: plasmavmc cluster token"],
-        "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_SILENT" => {
+        "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_UNRESPONSIVE" => {
             &["if the host is permanently lost: plasmavmc cluster remove {host} --dead"]
         }
         "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
             "remove a permanently lost host: plasmavmc cluster remove {host} --dead",
             "then: plasmavmc cluster rotate-ca",
         ],
-        "KEY_CHANGE_UNDER_WAY" => &["finish it: plasmavmc cluster rotate-ca"],
+        "KEY_ROTATION_IN_PROGRESS" => &["finish it: plasmavmc cluster rotate-ca"],
         _ => &[],
     }
 }

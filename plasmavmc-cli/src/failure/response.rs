@@ -12,7 +12,7 @@ use super::remedies;
 pub struct ErrorResponse {
     pub code: Code,
     pub message: String,
-    /// For programs, such as `AGENT_SILENT`.
+    /// For programs, such as `AGENT_UNRESPONSIVE`.
     pub reason: String,
     /// Each invalid field that the message does not name, and what is wrong with it.
     pub fields: Vec<(String, String)>,

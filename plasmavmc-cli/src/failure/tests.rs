@@ -15,7 +15,7 @@ fn answered(code: Code) -> Failure {
 fn ended(state: operation::State, code: u32) -> Failure {
     let error = OperationError {
         code,
-        reason: "AGENT_SILENT".to_owned(),
+        reason: "AGENT_UNRESPONSIVE".to_owned(),
         message: "the agent is silent".to_owned(),
     };
     let operation = Operation {
@@ -196,7 +196,7 @@ fn a_failed_operation_says_why() {
     let text = failure.to_text();
     assert!(text.starts_with("plasmavmc: stop web: the agent is silent\n"), "{text}");
     assert!(
-        text.contains("plasmavmc guest ensure web") && text.ends_with("(AGENT_SILENT)"),
+        text.contains("plasmavmc guest ensure web") && text.ends_with("(AGENT_UNRESPONSIVE)"),
         "{text}"
     );
     assert_eq!(failure.to_json()["error"]["code"], "FAILED_PRECONDITION");

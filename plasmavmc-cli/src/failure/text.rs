@@ -85,7 +85,7 @@ impl Failure {
         }
     }
 
-    /// The reason for programs, such as `AGENT_SILENT`.
+    /// The reason for programs, such as `AGENT_UNRESPONSIVE`.
     pub fn reason(&self) -> Option<String> {
         let reason = match self {
             Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => answer.reason.clone(),

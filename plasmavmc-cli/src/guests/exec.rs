@@ -140,7 +140,7 @@ mod tests {
                 "Failed to execute child process (Permission denied)",
                 126,
             ),
-            ("AGENT_SILENT", "the guest agent of web does not answer", 4),
+            ("AGENT_UNRESPONSIVE", "the guest agent of web does not answer", 4),
         ] {
             let details = ErrorDetails::with_error_info(reason, "plasmavmc", []);
             let status = Status::with_error_details(Code::FailedPrecondition, message, details);

@@ -93,7 +93,7 @@ fn stop_failed() -> Operation {
         step: "asking the agent".to_owned(),
         error: Some(OperationError {
             code: 9,
-            reason: "AGENT_SILENT".to_owned(),
+            reason: "AGENT_UNRESPONSIVE".to_owned(),
             message: "the agent is silent".to_owned(),
         }),
         created_at_ms: NOW - 90_000,
@@ -405,7 +405,7 @@ fn operations_in_a_table() {
     };
     let expected = "
 ID                                    KIND  NAME       STATE    HOST  AGE  STEP
-11111111-0000-4000-8000-000000000001  stop  web        failed   h1    90s  the agent is silent (AGENT_SILENT)
+11111111-0000-4000-8000-000000000001  stop  web        failed   h1    90s  the agent is silent (AGENT_UNRESPONSIVE)
 22222222-0000-4000-8000-000000000002  pull  debian-12  running  h1    5s   downloads it: 25% of 300M
 ";
     check(&operations_table(&[stop_failed(), pull.clone()], false, NOW), expected);
@@ -501,7 +501,7 @@ Decisions:
 
 Operations:
 ID                                    KIND  NAME  STATE   HOST  AGE  STEP
-11111111-0000-4000-8000-000000000001  stop  web   failed  h1    90s  the agent is silent (AGENT_SILENT)
+11111111-0000-4000-8000-000000000001  stop  web   failed  h1    90s  the agent is silent (AGENT_UNRESPONSIVE)
 ";
     check(&explain_text(&explained, false, NOW), expected);
 }

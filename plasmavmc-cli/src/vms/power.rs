@@ -195,7 +195,7 @@ pub async fn wait_and_report(
 
 pub fn with_advice(failure: Failure) -> Failure {
     match failure.reason().as_deref() {
-        Some("AGENT_SILENT") => {
+        Some("AGENT_UNRESPONSIVE") => {
             failure.reworded(|text| format!("{text}. If the guest is still booting, wait and try again"))
         }
         _ => failure,

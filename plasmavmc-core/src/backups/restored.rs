@@ -169,7 +169,7 @@ fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut
 pub fn check_name_free(view: &ClusterView, name: &VmName) -> Result<(), Rejection> {
     if view.names.contains_key(name) {
         let message = format!("VM {name} already exists: choose another name");
-        return Err(rejection(Code::FailedPrecondition, "VM_COLLIDES", message));
+        return Err(rejection(Code::FailedPrecondition, "VM_CONFLICT", message));
     }
     Ok(())
 }
@@ -194,7 +194,7 @@ pub fn check_no_conflicts(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result
     } else {
         return Ok(());
     };
-    Err(rejection(Code::FailedPrecondition, "VM_COLLIDES", message))
+    Err(rejection(Code::FailedPrecondition, "VM_CONFLICT", message))
 }
 
 /// The host for a VM that is not stored yet: the best one, or the one that is asked for.

@@ -185,7 +185,7 @@ pub struct CommandRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LifecycleCommand {
     /// First check the guest agent as the VM's policy requires, unless that check has already passed. If the agent does
-    /// not respond, the outcome is `AGENT_SILENT` and nothing has changed. Then commit `passed`; on a conflict, end
+    /// not respond, the outcome is `AGENT_UNRESPONSIVE` and nothing has changed. Then commit `passed`; on a conflict, end
     /// without an outcome. Then ask the guest to power off.
     Stop {
         agent_check: AgentCheck,

@@ -104,7 +104,8 @@ fn next_command<'a>(placed: &PlacedVm<'a>) -> Option<&'a Stored<Operation>> {
 fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let kind = operation.value.action()?;
     if placed.now_ms() >= operation.value.deadline_ms {
-        let error = Code::DeadlineExceeded.error("NOT_BEGUN", format!("the {kind} timed out while queued; try again"));
+        let error =
+            Code::DeadlineExceeded.error("QUEUE_TIMEOUT", format!("the {kind} timed out while queued; try again"));
         return Some(fail(placed, operation, error));
     }
     let is_forced_stop = kind == OperationKind::Stop { force: true };
@@ -127,7 +128,7 @@ fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
         }
         _ if kind == OperationKind::Resume && disk_space::shortage(placed).is_some() => {
             let message = format!("{}: free up space first", disk_space::shortage(placed)?);
-            let error = Code::FailedPrecondition.error("NO_ROOM", message);
+            let error = Code::FailedPrecondition.error("NO_SPACE", message);
             Some(fail(placed, operation, error))
         }
         // It will be thawed or killed soon.
@@ -246,7 +247,7 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
     let status = &placed.status()?.value;
     let id = operation.value.id;
     if placed.record.value.power() == DesiredPower::Off {
-        let error = Code::Aborted.error("OVERTAKEN", "the VM was stopped during the operation");
+        let error = Code::Aborted.error("SUPERSEDED", "the VM was stopped during the operation");
         return Some(fail(placed, operation, error));
     }
     if conditions::has(status, name) {
@@ -263,7 +264,11 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
         VmState::Stopped if placed.context.snapshot.shutdown_deadline_ms.is_some() => {
             let message = "its host is shutting down; the desired state remains running, and the VM will \
                  start on the host where it is placed next";
-            return Some(fail(placed, operation, Code::Aborted.error("HOST_DEPARTS", message)));
+            return Some(fail(
+                placed,
+                operation,
+                Code::Aborted.error("HOST_SHUTTING_DOWN", message),
+            ));
         }
         _ => return None,
     };
@@ -394,7 +399,7 @@ fn timeout_error(placed: &PlacedVm<'_>, kind: OperationKind) -> OperationError {
             "the guest did not power off in time and might still be shutting down. Check its console, or use force",
         ),
         OperationKind::Restart { .. } | OperationKind::Reboot if runs => (
-            "AGENT_SILENT",
+            "AGENT_UNRESPONSIVE",
             "the VM is running, but its guest agent did not respond in time: check its console",
         ),
         OperationKind::Restart { .. } => (

@@ -261,7 +261,7 @@ pub fn check_deletion_protection(spec: &VmSpec) -> Result<(), Rejection> {
     }
     let name = &spec.name;
     let message = format!("VM {name} has deletion protection: disable it first");
-    Err(rejection(Code::FailedPrecondition, "VM_PROTECTED", message).with("vm", name))
+    Err(rejection(Code::FailedPrecondition, "DELETION_PROTECTED", message).with("vm", name))
 }
 
 fn check_conflicts(

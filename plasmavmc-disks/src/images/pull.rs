@@ -464,7 +464,7 @@ impl From<PullError> for ApiError {
     fn from(error: PullError) -> Self {
         let (code, reason) = match &error {
             PullError::NoPool(_) => (tonic::Code::NotFound, "POOL_NOT_FOUND"),
-            PullError::InProgress(_) => (tonic::Code::Aborted, "UNDER_WAY"),
+            PullError::InProgress(_) => (tonic::Code::Aborted, "IN_PROGRESS"),
             PullError::Size { .. } | PullError::Checksum { .. } => (tonic::Code::InvalidArgument, "WRONG_FILE"),
             _ => (tonic::Code::Unavailable, "NOT_PULLED"),
         };

@@ -227,7 +227,7 @@ impl From<DisksError> for ApiError {
         let (code, reason) = match error {
             DisksError::Rejected(rejection) => return rejection.into(),
             DisksError::VmInTransition => (Code::Aborted, "DISKS_BUSY"),
-            DisksError::NoSpace(..) => (Code::ResourceExhausted, "NO_ROOM"),
+            DisksError::NoSpace(..) => (Code::ResourceExhausted, "NO_SPACE"),
             _ => (Code::FailedPrecondition, "DISKS_FAIL"),
         };
         rejection_error(code, reason, error_chain(&error))

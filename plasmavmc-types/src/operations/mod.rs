@@ -110,7 +110,7 @@ impl OperationState {
 pub struct OperationError {
     /// The number of a gRPC status code.
     pub code: u32,
-    /// Machine-readable: `AGENT_SILENT`.
+    /// Machine-readable: `AGENT_UNRESPONSIVE`.
     pub reason: String,
     /// Human-readable, including the remedy.
     pub message: String,
@@ -338,7 +338,7 @@ mod tests {
     fn what_has_ended_says_so() {
         let error = OperationError {
             code: 9,
-            reason: "AGENT_SILENT".to_owned(),
+            reason: "AGENT_UNRESPONSIVE".to_owned(),
             message: "the guest agent did not answer".to_owned(),
         };
         let table = [

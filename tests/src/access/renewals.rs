@@ -19,7 +19,7 @@ const BEGUN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time from the arrival of a new key until the server dies. Most replacements take longer.
 const LIVES_ON_MS: u64 = 400;
 /// What a replacement may answer if a host is down, or if another one is under way.
-const DOCUMENTED: [&str; 3] = ["KEY_NOT_TAKEN", "OLD_KEY_IN_USE", "KEY_CHANGE_UNDER_WAY"];
+const DOCUMENTED: [&str; 3] = ["KEY_NOT_TAKEN", "OLD_KEY_IN_USE", "KEY_ROTATION_IN_PROGRESS"];
 
 pub async fn renew(world: &World<'_>) -> Result<()> {
     let mut turn = 0;

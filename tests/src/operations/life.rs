@@ -355,7 +355,7 @@ impl Life<'_> {
                     ensure!(is_excused && self.client.died_in().is_some(), "{step}: {status:?}");
                     let refusal = code_and_reason(&status);
                     last = format!("{refusal:?}");
-                    if refusal.1 == "AGENT_SILENT" {
+                    if refusal.1 == "AGENT_UNRESPONSIVE" {
                         self.guest_is_through().await?;
                     }
                     continue;

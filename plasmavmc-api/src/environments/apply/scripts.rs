@@ -162,7 +162,7 @@ impl ApplyRun {
                 let minutes = AGENT_TIMEOUT.as_secs() / 60;
                 let why = status.message();
                 let message = format!("the guest agent of VM {name} did not respond within {minutes} minutes: {why}");
-                return Err(guest_error("AGENT_SILENT", message));
+                return Err(guest_error("AGENT_UNRESPONSIVE", message));
             }
             self.progress.report(
                 index,

@@ -56,7 +56,7 @@ fn is_transient(error: &ApiError) -> bool {
 fn is_shutdown_failure(status: &Status) -> bool {
     match to_operation_error(status).reason.as_str() {
         // A restart also ends like this if the VM is up again, and its agent is not. That comes as another code.
-        "AGENT_SILENT" => status.code() == Code::FailedPrecondition,
+        "AGENT_UNRESPONSIVE" => status.code() == Code::FailedPrecondition,
         "AGENT_FAILED" | "GUEST_CANNOT_SHUT_DOWN" | "GUEST_DID_NOT_POWER_OFF" | "VM_PAUSED" => true,
         _ => false,
     }

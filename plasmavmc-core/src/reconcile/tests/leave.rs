@@ -114,7 +114,7 @@ fn an_order_that_was_taken_is_carried_out_first() {
         .written("fail");
     assert_eq!(
         (gone.operation(1).as_str(), gone.power()),
-        ("HOST_DEPARTS", DesiredPower::On)
+        ("HOST_SHUTTING_DOWN", DesiredPower::On)
     );
 }
 

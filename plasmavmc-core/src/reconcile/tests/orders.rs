@@ -25,7 +25,7 @@ impl Bench {
 
     fn ended(self, result: Result<(), &str>) -> Self {
         let code = match result {
-            Err("AGENT_SILENT") => Code::FailedPrecondition,
+            Err("AGENT_UNRESPONSIVE") => Code::FailedPrecondition,
             _ => Code::DeadlineExceeded,
         };
         let result = result.map_err(|reason| code.error(reason, "it did not work"));
@@ -91,10 +91,10 @@ fn a_graceful_stop_goes_through_its_gate() {
     assert_eq!((over.operation(1).as_str(), over.power()), ("done", DesiredPower::Off));
     over.cleared().check("nothing");
 
-    let silent = taken.ended(Err("AGENT_SILENT")).written("fail");
+    let silent = taken.ended(Err("AGENT_UNRESPONSIVE")).written("fail");
     assert_eq!(
         (silent.operation(1).as_str(), silent.power()),
-        ("AGENT_SILENT", DesiredPower::On)
+        ("AGENT_UNRESPONSIVE", DesiredPower::On)
     );
     silent.check("nothing");
 }
@@ -156,7 +156,7 @@ fn pulling_the_plug_overtakes_what_is_under_way() {
     let over = pulled.gone(QemuExit::Killed).written("report stopped");
     assert_eq!(over.operation(2), "done");
     let failed = over.written("fail");
-    assert_eq!(failed.operation(1), "OVERTAKEN");
+    assert_eq!(failed.operation(1), "SUPERSEDED");
     failed.cleared().check("nothing");
 }
 
@@ -223,7 +223,7 @@ fn a_restart_stops_and_starts_and_waits_for_the_agent() {
     let late = told.at(NOW_MS + 60_000).written("fail");
     assert_eq!(
         (late.operation(1).as_str(), late.power()),
-        ("AGENT_SILENT", DesiredPower::On)
+        ("AGENT_UNRESPONSIVE", DesiredPower::On)
     );
 }
 
@@ -332,7 +332,7 @@ fn a_guest_that_stayed_up_after_its_restart_was_given_up_may_be_powered_off_late
 #[test]
 fn a_reboot_that_asked_nothing_leaves_no_mark() {
     let taken = Bench::running().ordered(OperationKind::Reboot).written("take running");
-    let refused = taken.ended(Err("AGENT_SILENT")).written("fail");
+    let refused = taken.ended(Err("AGENT_UNRESPONSIVE")).written("fail");
     let forgotten = refused.local(|local| local.outcome = None).written("report running");
     let off = forgotten.gone(QemuExit::GuestPoweredOff).written("report stopped");
     assert_eq!(off.power(), DesiredPower::Off);
@@ -406,7 +406,7 @@ fn what_makes_no_sense_here_is_refused_here_too() {
     );
     let late = |operation: &mut Operation| operation.deadline_ms = NOW_MS;
     let late = Bench::running().cluster(|cluster| cluster.with_operation_of(1, 1, STOP, late));
-    assert_eq!(late.written("fail").operation(1), "NOT_BEGUN");
+    assert_eq!(late.written("fail").operation(1), "QUEUE_TIMEOUT");
     let elsewhere = |operation: &mut Operation| {
         taken(operation);
         operation.runner = Some((host_id(2), Epoch::FIRST));

@@ -97,7 +97,7 @@ fn what_a_client_pauses_stays_paused_and_what_it_resumes_needs_room() {
     let resumed = asked.cluster(|cluster| cluster.with_operation(2, 1, OperationKind::Resume));
     resumed.clone().written("take");
     let refused = resumed.local(short).written("fail");
-    assert_eq!(refused.operation(2), "NO_ROOM");
+    assert_eq!(refused.operation(2), "NO_SPACE");
 }
 
 #[test]

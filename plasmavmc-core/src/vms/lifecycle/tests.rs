@@ -175,7 +175,7 @@ fn a_protected_vm_is_not_deleted_by_force_either() {
     let protected = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.deletion_protection = true);
     for force in [false, true] {
         let rejection = ask(&protected, OperationKind::Delete, force).unwrap_err();
-        assert_eq!(rejection.reason, "VM_PROTECTED");
+        assert_eq!(rejection.reason, "DELETION_PROTECTED");
         assert!(rejection.message.contains("deletion protection"), "{rejection}");
     }
     assert!(ask(&protected, STOP, false).is_ok());

@@ -132,7 +132,11 @@ fn a_silent_agent_fails_the_stop_at_once_and_changes_nothing() {
         let OperationState::Failed(error) = ended.state else {
             panic!("{ended:?}")
         };
-        assert_eq!((error.code, error.reason.as_str()), (9, "AGENT_SILENT"), "{error}");
+        assert_eq!(
+            (error.code, error.reason.as_str()),
+            (9, "AGENT_UNRESPONSIVE"),
+            "{error}"
+        );
         assert!(
             begun.elapsed() < Duration::from_secs(10),
             "it took {:?}",

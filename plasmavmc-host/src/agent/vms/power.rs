@@ -237,13 +237,13 @@ fn unresponsive_agent_message(action: MachineAction, context: &ActionContext) ->
 
 fn to_operation_error(error: &MachineError, context: &ActionContext) -> OperationError {
     let (code, reason) = match error {
-        MachineError::AgentUnresponsive { .. } => (Code::FailedPrecondition, "AGENT_SILENT"),
+        MachineError::AgentUnresponsive { .. } => (Code::FailedPrecondition, "AGENT_UNRESPONSIVE"),
         MachineError::CannotShutDown { .. } => (Code::FailedPrecondition, "GUEST_CANNOT_SHUT_DOWN"),
         MachineError::DidNotPowerOff { .. } => (Code::DeadlineExceeded, "GUEST_DID_NOT_POWER_OFF"),
         MachineError::InvalidState { .. } => (Code::FailedPrecondition, "NOT_POSSIBLE_NOW"),
         MachineError::Busy { .. } => (Code::Aborted, "VM_BUSY"),
-        MachineError::Aborted { .. } => (Code::Aborted, "OVERTAKEN"),
-        MachineError::KillTimedOut { .. } => (Code::Internal, "PROCESS_DOES_NOT_END"),
+        MachineError::Aborted { .. } => (Code::Aborted, "SUPERSEDED"),
+        MachineError::KillTimedOut { .. } => (Code::Internal, "PROCESS_STUCK"),
         MachineError::Closed => (Code::Aborted, "SERVER_STOPPING"),
         MachineError::Agent(_) => (Code::Unavailable, "AGENT_FAILED"),
         _ => (Code::Internal, "QEMU_FAILED"),

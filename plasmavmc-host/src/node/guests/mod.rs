@@ -61,7 +61,7 @@ fn agent_error(machine: &Machine, error: &QgaError) -> ApiError {
             let GuestProblem { problem, remedy } = diagnose_unresponsive(machine);
             let name = machine.state().borrow().spec.name.to_string();
             let message = format!("the guest agent of {name} is not responding: {problem}; {remedy}");
-            (Code::FailedPrecondition, "AGENT_SILENT", message)
+            (Code::FailedPrecondition, "AGENT_UNRESPONSIVE", message)
         }
         QgaError::Unsupported { .. } => {
             let message = format!(

@@ -291,7 +291,7 @@ impl World {
         let ended = match ordered.command {
             _ if is_refused => failed(
                 Code::FailedPrecondition,
-                "AGENT_SILENT",
+                "AGENT_UNRESPONSIVE",
                 "the agent of its guest does not answer",
             ),
             LifecycleCommand::Stop { .. } => failed(

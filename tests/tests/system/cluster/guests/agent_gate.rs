@@ -85,14 +85,14 @@ fn is_agent_silent(answer: Result<Operation, Status>) -> Result<()> {
         Err(status) => {
             let (code, reason) = plasmavmc_tests::lab::cluster::code_and_reason(&status);
             ensure!(
-                code == Code::FailedPrecondition && reason == "AGENT_SILENT",
+                code == Code::FailedPrecondition && reason == "AGENT_UNRESPONSIVE",
                 "{status:?}"
             );
         }
         Ok(operation) => {
             let error = operation.error.clone().unwrap_or_default();
             let is_refused = operation.state() == operation::State::Failed;
-            let is_precondition = error.code == Code::FailedPrecondition as u32 && error.reason == "AGENT_SILENT";
+            let is_precondition = error.code == Code::FailedPrecondition as u32 && error.reason == "AGENT_UNRESPONSIVE";
             ensure!(is_refused && is_precondition, "{operation:?}");
         }
     }

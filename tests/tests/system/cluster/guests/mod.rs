@@ -140,7 +140,7 @@ async fn silence(cluster: &LoopbackCluster) -> Result<()> {
     })
     .await?;
     let begun = Instant::now();
-    says(cluster, &["exec", "inside", "--", "/bin/true"], 4, "AGENT_SILENT").await?;
+    says(cluster, &["exec", "inside", "--", "/bin/true"], 4, "AGENT_UNRESPONSIVE").await?;
     let took = report_elapsed("a command in a guest with a silent agent is refused", begun);
     ensure!(took < Duration::from_secs(20), "it took {took:?}");
     says(cluster, &["doctor", "inside"], 1, "opened by a program").await?;
@@ -173,7 +173,7 @@ mod slow {
             silence(&cluster).await?;
             let (reason, message) = refusal(&client).await?;
             let is_helpful = message.contains("Repair the guest");
-            ensure!(reason == "AGENT_SILENT" && is_helpful, "{reason}: {message}");
+            ensure!(reason == "AGENT_UNRESPONSIVE" && is_helpful, "{reason}: {message}");
             client.stop(&vm.id, true).await?;
             says(&cluster, &["status", "inside"], 4, "the VM is stopped").await
         });
